@@ -3,6 +3,7 @@
 use crate::config::{Config, Flags, SalvageFlags};
 use crate::server;
 use anyhow::{Context, ensure};
+use kvd_core::membership::data_loss::{self, Marker};
 use kvd_storage::damage::DamageLog;
 use kvd_storage::disk::{Disk, Preallocation, RealDisk};
 use kvd_storage::identity::{DataDirectory, DirectoryError, STORE_DIR};
@@ -28,13 +29,10 @@ pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()>
     damage.forget_rebuilds()?;
 
     let config = Config::resolve(Flags { data_dir: Some(data_dir), ..Flags::default() })?;
-    let (directory, store) = open_without_missing_files(&config, &disk)?;
-    if let Some(reason) = store.damage().unconfirmed_loss() {
-        store.damage().confirm_loss()?;
+    let (mut directory, store) = open_without_missing_files(&config, &disk)?;
+    if let Some(reason) = store.damage().reason_for(Marker::Unconfirmed) {
+        directory.apply(store.damage(), data_loss::Write::Clear(Marker::Unconfirmed), "")?;
         writeln!(out, "accepted the loss of unreadable records: {reason}")?;
-    }
-    if directory.has_lost_data() {
-        store.damage().mark_new_loss()?;
     }
     store.close().context("failed to close the store; check the disk and run the command again")?;
 

@@ -18,12 +18,13 @@ use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{
     commit, consensus, exchange, levels, monitor, position, propagation, relocation, witness,
 };
+use kvd_cluster::node::data_loss;
 use kvd_cluster::node::peer::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_coordinator::watch::WatchHub;
-use kvd_core::membership::read_eligibility::is_sole_replica;
+use kvd_core::membership::data_loss::{Marker, Notice};
 use kvd_maintenance::admin::reservation::Reservations;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
@@ -376,8 +377,8 @@ pub(crate) fn restore_node(
     log_security_status(config, node.security.tls.as_deref());
     warn_if_over_memory_limit(config);
     exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
-    confirm_loss_is_recoverable(&node, config)?;
     position::pin(&node);
+    start_data_loss_handling(&node, config)?;
     if has_raised_level && node.cluster().is_ok() {
         let level = node.features.active_level();
         node.events.add(Level::Ok, format!("migrated to protocol level {level}"));
@@ -405,17 +406,15 @@ pub(crate) fn restore_node(
 }
 
 /// Fails if corruption has destroyed keys that may have no other replica. They would appear to be absent.
-fn confirm_loss_is_recoverable(node: &Node, config: &Config) -> anyhow::Result<()> {
-    let Some(reason) = node.store.damage().unconfirmed_loss() else { return Ok(()) };
-    let obstacle = match node.cluster() {
-        Ok(cluster) if is_sole_replica(&cluster.history, node.uid) => {
-            "this node is the only replica of some keys"
-        }
-        Ok(_) => return Ok(node.store.damage().confirm_loss()?),
-        Err(_) => {
+fn start_data_loss_handling(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
+    let obstacle = match data_loss::start(node)? {
+        Some(Notice::SoleReplica) => "this node is the only replica of some keys",
+        Some(Notice::UnknownReplicas) => {
             "without its cluster metadata, this node cannot determine whether other replicas exist"
         }
+        _ => return Ok(()),
     };
+    let reason = node.store.damage().reason_for(Marker::Unconfirmed).unwrap_or_default();
     let path = config.data_dir.display();
     Err(OpenError::Damaged(format!(
         "records in {path}/{STORE_DIR} are unreadable ({reason}), and {obstacle}; any damaged files are \
@@ -506,7 +505,7 @@ pub(crate) async fn start_services(
     source: ConnectionSource,
     client_threads: &Handle,
 ) -> anyhow::Result<Services> {
-    witness::fence_until_checked_in(node);
+    witness::start_check_in(node);
     rejoin::start(node, config.rejoin_timeout.0);
     let daemon = start_subsystems(node, config);
     let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;

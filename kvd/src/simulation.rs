@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 pub use kvd_cluster::node::{Cluster, Node};
 pub use kvd_cluster::observed::{
-    Acknowledgement, CallFault, LayoutVote, PaxosVote, PeerCall, ReadVote, VotedCopy,
+    Acknowledgement, CallFault, LayoutVote, Limit, PaxosVote, PeerCall, ReadVote, VotedCopy,
 };
 pub use kvd_cluster::replica::{ReplicaTarget, merge_remote};
 pub use kvd_net::listener::Pipe;

@@ -88,6 +88,7 @@ methods! {
     "Admin/ReadCopy": ReadCopyRequest => ReadCopyReply,
     "Admin/Scrub": ScrubRequest => ScrubReply,
     "Admin/ListLostKeys": ListLostKeysRequest => ListLostKeysReply,
+    "Admin/AcknowledgeLoss": AcknowledgeLossRequest => AcknowledgeLossReply,
     "Admin/Compact": CompactRequest => CompactReply,
     "Admin/Certs": CertsRequest => CertsReply,
     "Admin/Events": EventsRequest => EventsReply,

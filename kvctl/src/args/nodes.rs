@@ -39,6 +39,18 @@ pub(crate) enum NodesCommand {
         #[arg(value_name = "NODE")]
         node: String,
     },
+    /// Clear the warning that keys may be missing, and delete the nodes' damaged files
+    #[command(
+        after_help = "Restore the missing keys from a backup first. After this command, new backups are marked as\ncomplete even if keys are still missing.\n\nExamples:\n  kvctl nodes acknowledge-loss n2 n3 --dry-run\n  kvctl nodes acknowledge-loss n2 n3"
+    )]
+    AcknowledgeLoss {
+        /// Names of the nodes
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<String>,
+        /// Show each node's loss and damaged files without changing anything
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Wait until a node is up, is in sync, or has left the cluster
     Wait(WaitNodeArgs),
     /// Perform a rolling restart or upgrade

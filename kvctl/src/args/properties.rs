@@ -152,6 +152,7 @@ fn describe_nodes(command: &NodesCommand) -> Properties {
     match command {
         NodesCommand::List(_) | NodesCommand::Show { .. } => READ,
         NodesCommand::Wait(_) => READ.waiting(),
+        NodesCommand::AcknowledgeLoss { .. } => CHANGE,
         NodesCommand::Add(_)
         | NodesCommand::Remove(_)
         | NodesCommand::Replace(_)

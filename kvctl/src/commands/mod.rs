@@ -33,8 +33,10 @@ use data::{delete, edit, exists, get, incr, ls, put, resolve, sets, siblings, to
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use maintenance::jobs::{self, JobAction};
-use maintenance::{certs, hints, lost_keys};
-use proto::v1::{CompactView, GcView, HintAction, Keyspace, RepairView, ScrubView};
+use maintenance::{acknowledge_loss, certs, hints, lost_keys};
+use proto::v1::{
+    AcknowledgeLossRequest, CompactView, GcView, HintAction, Keyspace, RepairView, ScrubView,
+};
 use topology::{cluster_settings, init, keyspaces, members, ops, plan, quorum};
 
 type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
@@ -266,6 +268,10 @@ fn dispatch_nodes_command<'a>(
         NodesCommand::Hold(args) => cluster_settings::hold(settings, connection, args).boxed(),
         NodesCommand::Drain(args) => members::drain(settings, connection, args).boxed(),
         NodesCommand::Undrain { node } => members::undrain(settings, connection, node).boxed(),
+        NodesCommand::AcknowledgeLoss { nodes, dry_run } => {
+            acknowledge_loss::run(settings, connection, AcknowledgeLossRequest { nodes, dry_run })
+                .boxed()
+        }
         NodesCommand::Restart(args) => topology::restart::run(settings, connection, args).boxed(),
         NodesCommand::Wait(args) => members::wait(settings, connection, args).boxed(),
     }

@@ -6,7 +6,7 @@ use super::cluster::{
     status, views,
 };
 use super::data::{delete, exists, get, incr, ls, sets, siblings, watch, write};
-use super::maintenance::{certs, compact, gc, hints, lost_keys, repair, scrub};
+use super::maintenance::{acknowledge_loss, certs, compact, gc, hints, lost_keys, repair, scrub};
 use super::topology::{explain, members, plan, quorum, redis};
 use super::version;
 use crate::config::Settings;
@@ -284,6 +284,10 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<Vec<scrub::ScrubJson>>(
             "kvctl.scrub.status/v1",
             &["scrub status"],
+        ),
+        describe_enveloped_document::<Vec<acknowledge_loss::LossJson>>(
+            "kvctl.nodes.acknowledge-loss/v1",
+            &["nodes acknowledge-loss"],
         ),
         describe_enveloped_document::<lost_keys::LostKeysJson>(
             "kvctl.lost-keys/v1",

@@ -19,7 +19,7 @@ use kvd_core::placement::preference::build_preference_list;
 use kvd_core::version::object::Object;
 use kvd_maintenance::admin::backups::BackupRecorder;
 use kvd_maintenance::admin::page::check_page;
-use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
+use kvd_maintenance::admin::{certs, compact, drain, events, loss, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::{lost_keys, partitions};
 use kvd_net::access::{Access, Permission};
@@ -30,15 +30,15 @@ use prost::Message;
 use proto::token::Token;
 use proto::v1::admin_server::Admin;
 use proto::v1::{
-    ApplyPlanRequest, CertsReply, CertsRequest, ClusterView, CompactReply, CompactRequest, Copy,
-    CreateKeyspaceRequest, DrainReply, DrainRequest, EventsReply, EventsRequest, GcReply,
-    GcRequest, GetClusterRequest, GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest,
-    HintAction, HintsReply, HintsRequest, InitClusterRequest, Keyspace, LayoutView,
-    ListLostKeysReply, ListLostKeysRequest, LocateReply, LocateRequest, LocatedNode,
-    MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest, PartitionsReply, Plan,
-    ReadCopyReply, ReadCopyRequest, RecordBackupReply, RecordBackupRequest, RepairReply,
-    RepairRequest, ReservationAction, ReserveRestartReply, ReserveRestartRequest, SafetyReply,
-    ScrubReply, ScrubRequest, WatchClusterRequest,
+    AcknowledgeLossReply, AcknowledgeLossRequest, ApplyPlanRequest, CertsReply, CertsRequest,
+    ClusterView, CompactReply, CompactRequest, Copy, CreateKeyspaceRequest, DrainReply,
+    DrainRequest, EventsReply, EventsRequest, GcReply, GcRequest, GetClusterRequest,
+    GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest, HintAction, HintsReply, HintsRequest,
+    InitClusterRequest, Keyspace, LayoutView, ListLostKeysReply, ListLostKeysRequest, LocateReply,
+    LocateRequest, LocatedNode, MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest,
+    PartitionsReply, Plan, ReadCopyReply, ReadCopyRequest, RecordBackupReply, RecordBackupRequest,
+    RepairReply, RepairRequest, ReservationAction, ReserveRestartReply, ReserveRestartRequest,
+    SafetyReply, ScrubReply, ScrubRequest, WatchClusterRequest,
 };
 use sha2::{Digest, Sha256};
 use std::pin::Pin;
@@ -270,6 +270,18 @@ impl Admin for AdminService {
         let node = &self.daemon.node;
         check_admin(&node.security.access.load(), request.extensions())?;
         respond_to_read(lost_keys::handle_request(node, request.into_inner()).await)
+    }
+
+    async fn acknowledge_loss(
+        &self,
+        request: Request<AcknowledgeLossRequest>,
+    ) -> Result<Response<AcknowledgeLossReply>, Status> {
+        let (is_mutation, target) = (!request.get_ref().dry_run, request.get_ref().nodes.join(" "));
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            loss::handle_request(&daemon.node, params).await
+        };
+        let mutation = is_mutation.then_some(Mutation { action: "acknowledge loss", target });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn hints(&self, request: Request<HintsRequest>) -> Result<Response<HintsReply>, Status> {

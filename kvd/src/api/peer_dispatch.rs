@@ -12,7 +12,7 @@ use kvd_cluster::replica::{acceptor, handlers, many, relay};
 use kvd_coordinator::{put, scan};
 use kvd_core::id::Uid;
 use kvd_core::membership::peer_clock;
-use kvd_maintenance::admin::{certs, compact, drain, events, traffic};
+use kvd_maintenance::admin::{certs, compact, drain, events, loss, traffic};
 use kvd_maintenance::change::{automatic, sizes_here};
 use kvd_maintenance::rebalance::check_sync_allowed;
 use kvd_maintenance::repair::{lost_keys, partitions};
@@ -159,6 +159,11 @@ impl Daemon {
             Call::Traffic(_) => respond(Answer::Traffic(traffic::report_local(&node, cluster))),
             Call::LostKeys(call) => {
                 respond(Answer::LostKeys(lost_keys::list_local(&node, cluster, call)))
+            }
+            Call::AcknowledgeLoss(call) => {
+                spawn(
+                    async move { Ok(Answer::AcknowledgeLoss(loss::handle_local_call(&node, &call))) },
+                )
             }
             Call::Compact(call) => {
                 respond(Answer::Compact(compact::handle_local_compact_call(&node, call)))

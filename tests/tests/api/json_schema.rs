@@ -84,6 +84,7 @@ const COMMANDS: &str = "
     scrub start
     scrub status
     lost-keys
+    nodes acknowledge-loss n1 n2 --yes
     compact start
     compact status
     repair start

@@ -113,6 +113,11 @@ fn wiped_node_recovers_the_partitions_that_a_dead_node_does_not_share() {
     }
     let status = wait_for_status(&cluster, 0, "n2 needs n5 to recover");
     assert!(status.contains("nodes remove n5 --dead"), "{status}");
+    for (name, cause) in [("n2", "is still recovering"), ("n5", "n5: ")] {
+        let refused = try_kvctl(&cluster, 0, &format!("nodes acknowledge-loss n1 {name} --yes"));
+        assert_exit_code(&refused, 8);
+        assert!(to_string_lossy(&refused.stderr).contains(cause), "{refused:?}");
+    }
     cluster.nodes[2].kill();
     for key in &locks {
         let values = eventually("n2 to vote", || get(&cluster, &client, "locks", key, None).ok());
@@ -126,12 +131,8 @@ fn wiped_node_recovers_the_partitions_that_a_dead_node_does_not_share() {
 
     // A write could have reached only n2 and n5. The nodes that copy from n2 inherit its warning.
     wait_for_status(&cluster, 0, "keys may be missing on");
-    let warning =
-        |position: usize| cluster.nodes[position].data_dir.join("store/damaged-unrecovered");
-    assert!(warning(1).exists());
-    for file in (0..cluster.nodes.len()).map(warning).filter(|file| file.exists()) {
-        std::fs::remove_file(file).unwrap();
-    }
+    let warned = kvctl(&cluster, 0, "nodes acknowledge-loss n1 n2 n3 n4 --yes -o name");
+    assert!(warned.contains("n2\n"), "{warned}");
     wait_until_healthy(&cluster, 0);
     assert_all_present(&cluster, "strict", KEYS, "v", 3);
 }

@@ -3,9 +3,13 @@
 use std::fs;
 use std::process::Command;
 use tests::eventually;
+use tests::faults::Shim;
 use tests::process::{Cluster, Node, binary_path, run, run_ok, to_string_lossy};
 use tests::snapshots::{collect_tombstones, copy_node, roll_back};
-use tests::topology::{assert_all_present, get, put_all, wait_until_all_up, wait_until_healed};
+use tests::topology::{
+    assert_all_present, format_test_key, get, put_all, wait_until_all_up, wait_until_healed,
+    wait_until_protocol_level_active,
+};
 
 const KEYSPACES: [&str; 3] = ["default", "newest", "locks"];
 
@@ -144,6 +148,73 @@ fn stop_with_n2_rolled_back() -> Cluster {
     cluster.nodes.iter_mut().for_each(Node::kill);
     roll_back(&mut cluster.nodes[1], &snapshot);
     cluster
+}
+
+/// Writes keys through n1, restores n2 to before their deletion, and checks that they stay deleted.
+/// `remaining` records are not collected. `reconfigure` runs before n2 starts again.
+fn check_deletes_survive_a_rollback(
+    cluster: &mut Cluster,
+    remaining: u64,
+    reconfigure: impl FnOnce(&mut Node),
+) {
+    wait_until_protocol_level_active(cluster);
+    put_all(cluster, &cluster.client(0), "default", 20, "v");
+    assert_all_present(cluster, "default", 20, "v", 3);
+    let snapshot = copy_node(cluster, 1);
+    run_ok(cluster.kvctl(&["delete", "--prefix", "k", "--yes"]));
+    collect_tombstones(cluster, remaining);
+
+    roll_back(&mut cluster.nodes[1], &snapshot);
+    reconfigure(&mut cluster.nodes[1]);
+    cluster.nodes[1].start();
+    wait_until_recovered(&cluster.nodes[1]);
+    wait_until_healed(cluster);
+    for key in (0..20).map(format_test_key) {
+        assert_eq!(read(cluster, "default", &key), [""; 0], "{key}");
+    }
+}
+
+#[test(long, needs(PRELOAD))]
+fn past_clock_error_does_not_resurrect_deleted_keys() {
+    let mut cluster = start_cluster();
+    let shim = Shim::build(cluster.dir());
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[0].env.extend(shim.adjustable_clock_env());
+    shim.set_clock_offset(86_400);
+    cluster.nodes[0].start();
+    eventually("n1 to accept a write alone", || {
+        let put = run(cluster.kvctl_via(0, &["put", "key-ahead", "v", "--blind", "--w", "1"]));
+        put.status.success().then_some(())
+    });
+    shim.set_clock_offset(0);
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    wait_until_all_up(&cluster);
+    wait_until_healed(&cluster);
+    eventually("n1 to rewind its version clock", || {
+        cluster.nodes[0].log().contains("new versions were dated in the future").then_some(())
+    });
+
+    // Only the key that is dated in the future keeps its tombstone.
+    check_deletes_survive_a_rollback(&mut cluster, 1, |_| ());
+    assert_eq!(read(&cluster, "default", "key-ahead"), [""; 0]);
+}
+
+#[test(long)]
+fn longer_grace_period_does_not_resurrect_deleted_keys() {
+    check_deletes_survive_a_rollback(&mut start_cluster(), 0, |node| {
+        node.env.push(("KVD_GC_AFTER", "1h".into()));
+    });
+}
+
+/// Releases before 0.11.0 recorded a loss only with the flag in the identity file.
+#[test(long)]
+fn recovery_that_has_only_its_flag_is_completed() {
+    let mut cluster = stop_with_n2_rolled_back();
+    let identity = cluster.nodes[1].data_dir.join("identity.toml");
+    fs::write(&identity, fs::read_to_string(&identity).unwrap() + "lost_data = true\n").unwrap();
+    cluster.nodes.iter_mut().for_each(Node::start);
+    wait_until_recovered(&cluster.nodes[1]);
+    assert_eq!(read(&cluster, "default", "k"), [""; 0]);
 }
 
 #[test(long)]

@@ -103,6 +103,33 @@ fn wait_until_listening(node: &Node) {
     eventually("the node to listen", || listens().then_some(()));
 }
 
+/// n2 is wiped, and cannot complete its recovery because n3 is down.
+#[test(needs(OLD_RELEASE))]
+fn recovery_that_the_previous_release_began_is_completed() {
+    let (old, new) = (old_release_path(), binary_path("kvd"));
+    let mut mixed = MixedCluster::start([&old; 3], 0);
+    run_ok(mixed.kvctl(&["put", "k", "v", "--w", "3"]));
+    assert!([2, 1].map(|at| mixed.stop(at)).iter().all(ExitStatus::success));
+    fs::remove_dir_all(mixed.nodes[1].data_dir.join("store")).unwrap();
+    mixed.running[1] = spawn_kvd(&old, &mixed.nodes[1]);
+    eventually("n2 to wait for n3", || {
+        let status = run(mixed.kvctl(&["status"]));
+        to_string_lossy(&status.stdout).contains("n2 needs n3").then_some(())
+    });
+
+    assert!(mixed.stop(1).success());
+    for at in [1, 2] {
+        mixed.running[at] = spawn_kvd(&new, &mixed.nodes[at]);
+    }
+    eventually("n2 to recover", || {
+        mixed.nodes[1].log().contains("read quorums again").then_some(())
+    });
+    let value = eventually("a get", || {
+        Some(run(mixed.kvctl(&["get", "k", "--r", "3"]))).filter(|get| get.status.success())
+    });
+    assert_eq!(value.stdout, b"v");
+}
+
 #[test(needs(OLD_RELEASE))]
 fn rolling_upgrade_does_not_fail_requests() {
     let (old, new) = (old_release_path(), binary_path("kvd"));

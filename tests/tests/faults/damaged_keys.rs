@@ -79,12 +79,7 @@ fn damaged_keys_are_logged_by_hash_and_listed_on_request() {
     wait_until_all_up(&cluster);
     let is_listed = || list_states(&cluster, &damaged).as_array().unwrap().contains(&expected[1]);
     eventually("the outdated key to be listed", || is_listed().then_some(()));
-    for node in &cluster.nodes {
-        let marker = node.data_dir.join("store/damaged-unrecovered");
-        if marker.exists() {
-            fs::remove_file(marker).unwrap();
-        }
-    }
+    run_ok(cluster.kvctl(&["nodes", "acknowledge-loss", "n1", "n2", "n3", "--yes"]));
     eventually("the outdated key to be forgotten", || {
         let listed = list_states(&cluster, &damaged);
         (listed[0] == expected[0] && !listed.as_array()?.contains(&expected[1])).then_some(())

@@ -112,6 +112,12 @@ impl Simulation {
         self.runtime.block_on(self.machines[index].start(process, &self.flags, network));
     }
 
+    /// Changes the value of a flag for the nodes that start from now on.
+    pub(crate) fn set_flag(&mut self, name: &str, value: String) {
+        let position = self.flags.iter().position(|flag| flag == name).unwrap();
+        self.flags[position + 1] = value;
+    }
+
     /// Stops a node as a power failure would.
     pub(crate) fn crash(&mut self, index: usize) {
         self.machines[index].crash(&self.network);

@@ -1,5 +1,6 @@
 //! Commands that control background maintenance, hints and certificates.
 
+pub(super) mod acknowledge_loss;
 pub(super) mod certs;
 pub(super) mod compact;
 pub(super) mod gc;

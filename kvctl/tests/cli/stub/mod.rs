@@ -529,6 +529,13 @@ impl Admin for StubService {
         Ok(Response::new(EventsReply { nodes }))
     }
 
+    async fn acknowledge_loss(
+        &self,
+        _: Request<AcknowledgeLossRequest>,
+    ) -> Result<Response<AcknowledgeLossReply>, Status> {
+        Err(Status::unimplemented("not needed here"))
+    }
+
     async fn list_lost_keys(
         &self,
         _: Request<ListLostKeysRequest>,

@@ -6,6 +6,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::Ballot;
 use kvd_core::version::object::Object;
+use kvd_runtime::simulation;
 use proto::v1::{ReadAnswer, call};
 use std::time::Duration;
 
@@ -61,4 +62,17 @@ pub enum CallFault {
     DelayResponse(Duration),
     LoseRequest,
     LoseResponse,
+}
+
+/// A node is about to apply one of its internal limits.
+pub struct Limit {
+    pub name: &'static str,
+    /// Whether to use a limit that a short run reaches, which the observer sets.
+    pub is_small: bool,
+}
+
+/// Returns `normal`, or `small` if a simulation has chosen to reduce this limit.
+pub fn vary_limit<T>(name: &'static str, normal: T, small: T) -> T {
+    let limit = simulation::observe(|| Limit { name, is_small: false });
+    if limit.is_some_and(|limit| limit.is_small) { small } else { normal }
 }

@@ -6,14 +6,12 @@
 //! |---|---|
 //! | `rebuild-N` | Shard `N` is damaged, and is rebuilt at the next start. |
 //! | `rebuilds` | The recent rebuilds, whose number is limited. |
-//! | `new-loss` | The node has yet to record the time of a loss, which may have preceded this process. |
-//! | `known-keys-loss` | The node can list every key that its data loss has affected. Otherwise, any key may be missing. |
 //! | `damaged-ID-NAME` | The original, or a copy, of a file that could not be read completely. |
-//! | `damaged-unconfirmed` | It has not been established that the missing keys have other replicas. |
-//! | `damaged-unrecovered` | A recovery or a repair may not have restored every write. |
+//! | `new-loss`, `known-keys-loss`, `damaged-unconfirmed`, `damaged-unrecovered` | The [markers](Marker) of a data loss. |
 
 use crate::bit_flip;
 use crate::disk::{Disk, DiskFile, is_disk_full_error};
+use kvd_core::membership::data_loss::Marker;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use std::collections::BTreeMap;
@@ -23,11 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const PENDING_PREFIX: &str = "rebuild-";
 const HISTORY_FILE: &str = "rebuilds";
-const NEW_LOSS_FILE: &str = "new-loss";
-const KNOWN_KEYS_LOSS_FILE: &str = "known-keys-loss";
 const RETAINED_PREFIX: &str = "damaged-";
-const UNCONFIRMED_FILE: &str = "damaged-unconfirmed";
-const UNRECOVERED_FILE: &str = "damaged-unrecovered";
 
 /// The number of times that a shard is rebuilt automatically within 24 hours, and the
 /// number of its damaged originals that are retained. Further damage indicates failing hardware.
@@ -36,13 +30,22 @@ const REBUILD_WINDOW_MS: u64 = 24 * 3600 * 1000;
 /// The size of a file of this module above which the rest is ignored.
 const TEXT_BYTES_MAX: u64 = 64 * 1024;
 
+fn marker_file(marker: Marker) -> &'static str {
+    match marker {
+        Marker::NewLoss => "new-loss",
+        Marker::KnownKeys => "known-keys-loss",
+        Marker::Unconfirmed => "damaged-unconfirmed",
+        Marker::Unrecovered => "damaged-unrecovered",
+    }
+}
+
 /// The damage that has been found in one store.
 #[derive(Debug)]
 pub struct DamageLog {
     disk: Arc<dyn Disk>,
     /// The shards that need a rebuild, each with the first sign of its damage.
     pending: Mutex<BTreeMap<usize, String>>,
-    /// Whether `damaged-unrecovered` existed at the last check.
+    /// Whether `damaged-unrecovered` may exist.
     is_unrecovered: AtomicBool,
     /// Whether an open data file had been deleted at the last check.
     uses_deleted_file: AtomicBool,
@@ -59,10 +62,11 @@ impl DamageLog {
             let shard = name.strip_prefix(PENDING_PREFIX).and_then(|shard| shard.parse().ok());
             pending.extend(shard.map(|shard| (shard, read_text(&*disk, name))));
         }
+        let is_unrecovered = names.iter().any(|name| name == marker_file(Marker::Unrecovered));
         Ok(Arc::new(Self {
             disk,
             pending: Mutex::new(pending),
-            is_unrecovered: AtomicBool::new(names.iter().any(|name| name == UNRECOVERED_FILE)),
+            is_unrecovered: AtomicBool::new(is_unrecovered),
             uses_deleted_file: AtomicBool::new(false),
             corrected_bits: AtomicU64::new(0),
             rebuilt_shards: AtomicU64::new(0),
@@ -166,99 +170,61 @@ impl DamageLog {
         Ok(self.disk.list()?.into_iter().filter(|name| name.starts_with(RETAINED_PREFIX)).collect())
     }
 
-    /// Makes every start treat the node's data loss as a new one, until [`Self::clear_new_loss`] is
-    /// called. The process that finds damage may exit before the node has started.
-    pub fn mark_new_loss(&self) -> io::Result<()> {
-        self.write_text(NEW_LOSS_FILE, "")
+    /// Returns the names of the retained originals and copies of damaged files.
+    pub fn list_damaged_files(&self) -> io::Result<Vec<String>> {
+        let markers = [Marker::Unconfirmed, Marker::Unrecovered].map(marker_file);
+        let mut names = self.list_retained()?;
+        names.retain(|name| !markers.contains(&name.as_str()));
+        names.sort_unstable();
+        Ok(names)
     }
 
-    /// Returns whether [`Self::mark_new_loss`] is in effect.
-    pub(crate) fn has_new_loss(&self) -> bool {
-        self.exists(NEW_LOSS_FILE)
+    pub(crate) fn delete_damaged_files(&self) -> io::Result<()> {
+        self.list_damaged_files()?.iter().try_for_each(|name| self.remove(name))
     }
 
-    /// Records that the time of the loss is durable.
-    pub fn clear_new_loss(&self) -> io::Result<()> {
-        self.remove(NEW_LOSS_FILE)
-    }
-
-    /// Records that the node can list every key that its data loss has affected.
-    pub(crate) fn mark_known_keys_loss(&self) -> io::Result<()> {
-        self.write_marker(KNOWN_KEYS_LOSS_FILE, "")
-    }
-
-    /// Returns whether [`Self::mark_known_keys_loss`] is in effect. Returns `false` on an I/O error.
-    pub(crate) fn has_known_keys_loss(&self) -> bool {
-        self.disk.len(KNOWN_KEYS_LOSS_FILE).is_ok()
-    }
-
-    /// Reverts [`Self::mark_known_keys_loss`].
-    pub(crate) fn clear_known_keys_loss(&self) -> io::Result<()> {
-        self.remove(KNOWN_KEYS_LOSS_FILE)
-    }
-
-    /// Keeps the node from starting until [`Self::confirm_loss`] has been called.
-    pub(crate) fn require_confirmation(&self, reason: &str) -> io::Result<()> {
-        self.write_text(UNCONFIRMED_FILE, reason)
-    }
-
-    /// Returns the damage for which [`Self::confirm_loss`] has yet to be called.
-    pub fn unconfirmed_loss(&self) -> Option<String> {
-        self.exists(UNCONFIRMED_FILE).then(|| read_text(&*self.disk, UNCONFIRMED_FILE))
-    }
-
-    /// Records that the missing keys have other replicas, or that an operator accepts their loss.
-    pub fn confirm_loss(&self) -> io::Result<()> {
-        self.remove(UNCONFIRMED_FILE)
-    }
-
-    /// Records that the other replicas may lack the lost writes too. This has no effect if the affected
-    /// keys are known, because those are reported individually.
-    pub fn mark_missing_keys_unrecovered(&self) -> io::Result<()> {
-        if self.has_known_keys_loss() {
-            return Ok(());
+    /// Returns whether a marker exists. After an I/O error, returns the more cautious result.
+    pub fn is_set(&self, marker: Marker) -> bool {
+        let name = marker_file(marker);
+        match marker {
+            Marker::KnownKeys => self.disk.len(name).is_ok(),
+            Marker::NewLoss | Marker::Unconfirmed => self.exists(name),
+            // Every heartbeat reports this marker, so its absence is cached.
+            Marker::Unrecovered => self.is_unrecovered.load(Ordering::Relaxed) && self.exists(name),
         }
-        self.report_unrecovered("this node lost data, and too few intact replicas were available")
     }
 
-    /// Ends a recovery from the other replicas, and deletes the damaged files. If keys may still be
-    /// missing, the files remain until an operator deletes them.
-    pub fn finish_recovery(&self) -> io::Result<()> {
-        if self.is_unrecovered() {
-            return Ok(());
-        }
-        self.list_retained()?.iter().try_for_each(|name| self.remove(name))
+    /// Returns the reason for which a marker was set, or `None` if it does not exist.
+    pub fn reason_for(&self, marker: Marker) -> Option<String> {
+        self.is_set(marker).then(|| read_text(&*self.disk, marker_file(marker)))
     }
 
-    /// Records that a write may exist on no replica, which an operator must acknowledge.
-    pub fn report_unrecovered(&self, reason: &str) -> io::Result<()> {
-        if !self.is_unrecovered() {
-            self.write_marker(UNRECOVERED_FILE, reason)?;
-            self.is_unrecovered.store(true, Ordering::Relaxed);
+    /// Creates a marker. If the disk is full, the file may be left empty.
+    pub(crate) fn set(&self, marker: Marker, reason: &str) -> io::Result<()> {
+        let name = marker_file(marker);
+        match self.write_text(name, reason) {
+            Err(error) if is_disk_full_error(&error) && self.exists(name) => {
+                self.disk.sync_directory()?;
+            }
+            written => written?,
         }
+        self.is_unrecovered.fetch_or(marker == Marker::Unrecovered, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub(crate) fn clear(&self, marker: Marker) -> io::Result<()> {
+        self.remove(marker_file(marker))?;
+        self.is_unrecovered.fetch_and(marker != Marker::Unrecovered, Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns whether keys may be missing on every replica, which an operator has yet to acknowledge.
     pub fn is_unrecovered(&self) -> bool {
-        if self.is_unrecovered.load(Ordering::Relaxed) && !self.exists(UNRECOVERED_FILE) {
-            self.is_unrecovered.store(false, Ordering::Relaxed);
-        }
-        self.is_unrecovered.load(Ordering::Relaxed)
+        self.is_set(Marker::Unrecovered)
     }
 
     fn exists(&self, name: &str) -> bool {
         !self.disk.len(name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-    }
-
-    /// Creates a marker file. If the disk is full, the file may be left empty.
-    fn write_marker(&self, name: &str, text: &str) -> io::Result<()> {
-        match self.write_text(name, text) {
-            Err(error) if is_disk_full_error(&error) && self.exists(name) => {
-                self.disk.sync_directory()
-            }
-            written => written,
-        }
     }
 
     fn write_text(&self, name: &str, text: &str) -> io::Result<()> {

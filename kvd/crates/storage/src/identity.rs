@@ -23,14 +23,12 @@
 //! from a backup, and acknowledged writes may be missing. Writes may also be missing if the WAL is
 //! corrupt, the database is missing, or peers have recorded a higher start count or WAL position
 //! for the node than it has on disk. In all of these cases, a data-loss flag is persisted until the
-//! node is back in sync with the other replicas ([`kvd_core::membership::read_eligibility`]).
-//!
-//! The flag means that any key may be missing, unless the [`DamageLog`] records that the affected
-//! keys are known. A missing marker therefore cannot hide a loss.
+//! node is back in sync with the other replicas ([`kvd_core::membership::data_loss`]).
 
 use crate::damage::DamageLog;
 use crate::shards::is_shard_file;
 use kvd_core::id::{Incarnation, Uid};
+use kvd_core::membership::data_loss::{Damage, Write};
 use kvd_core::membership::feature::Level;
 use kvd_core::membership::start::StartAnnouncement;
 use kvd_runtime::clock;
@@ -38,7 +36,7 @@ use kvd_runtime::permissions::{create_private_dir, private_file_options, restric
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 /// The newest supported format version of the data directory. All older versions can be read.
@@ -178,15 +176,6 @@ struct IdentityFile {
     lost_data: bool,
 }
 
-/// Whether the keys affected by a data loss can be identified.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum LossScope {
-    /// The affected records are marked as corrupt or are quarantined, so they can be listed.
-    KnownKeys,
-    /// Any key may be missing or outdated.
-    UnknownKeys,
-}
-
 /// A locked data directory and the identity of the node that owns it.
 #[derive(Debug)]
 pub struct DataDirectory {
@@ -202,10 +191,6 @@ pub struct DataDirectory {
     resumable: Option<Incarnation>,
     /// The WAL position that was recovered at startup.
     recovered_position: u64,
-    /// The scope of the most extensive data loss detected since this process started. It remains set
-    /// after the data has been recovered. A loss from before the restart does not count, because a snapshot
-    /// that was taken during its recovery may have been restored since.
-    detected_loss: Option<LossScope>,
     lock: File,
 }
 
@@ -262,7 +247,8 @@ impl DataDirectory {
             ..IdentityFile::generate()
         };
         let mut directory = Self::with_identity(path, lock, identity)?;
-        directory.record_missing_keys(damage, "identity.toml was recreated").map(|()| true)
+        directory.record_damage(damage, Damage::ReplacedFiles, "identity.toml was recreated")?;
+        Ok(true)
     }
 
     fn with_identity(
@@ -275,7 +261,6 @@ impl DataDirectory {
         Ok(Self {
             path: path.to_owned(),
             recovered_position: 0,
-            detected_loss: None,
             identity,
             uid,
             incarnation,
@@ -309,8 +294,9 @@ impl DataDirectory {
             // replaced.
             let replaced = identity_mark.is_some() && !ended_cleanly;
             if replaced || (!self.identity.lives.is_empty() && !boot_ids.iter().all(known)) {
-                self.record_missing_keys(
+                self.record_damage(
                     damage,
+                    Damage::ReplacedFiles,
                     "the database or identity.toml was rebuilt or restored from an older copy",
                 )?;
             }
@@ -348,8 +334,9 @@ impl DataDirectory {
     pub fn mark_wiped(&mut self, damage: &DamageLog) -> Result<(), DirectoryError> {
         self.begin_incarnation();
         self.identity.born = false;
-        self.record_missing_keys(
+        self.record_damage(
             damage,
+            Damage::ReplacedFiles,
             "the store directory is empty, but this node previously had a database",
         )
     }
@@ -360,39 +347,16 @@ impl DataDirectory {
         self.identity.stop_mark = None;
     }
 
-    /// Persists the data-loss flag after a loss that may have affected any key. The flag stays set
-    /// until [`DataDirectory::clear_data_loss`] is called.
-    pub fn record_missing_keys(
+    /// Persists a loss that was detected while the store was being opened.
+    pub(crate) fn record_damage(
         &mut self,
-        damage: &DamageLog,
+        log: &DamageLog,
+        damage: Damage,
         reason: &str,
     ) -> Result<(), DirectoryError> {
-        // A crash between these steps must not leave the new loss classified as a known one.
-        damage.clear_known_keys_loss().map_err(self.damage_log_error_mapper())?;
-        self.record_data_loss(LossScope::UnknownKeys, reason)
-    }
-
-    /// Persists the data-loss flag after a loss of values whose keys the caller reports separately.
-    pub fn record_lost_values(
-        &mut self,
-        damage: &DamageLog,
-        reason: &str,
-    ) -> Result<(), DirectoryError> {
-        // An earlier loss that has not been recovered yet keeps its scope.
-        if !self.identity.lost_data {
-            damage.mark_known_keys_loss().map_err(self.damage_log_error_mapper())?;
+        for write in damage.writes(self.identity.lost_data) {
+            self.apply(log, write, reason)?;
         }
-        self.record_data_loss(LossScope::KnownKeys, reason)
-    }
-
-    fn damage_log_error_mapper(&self) -> impl FnOnce(io::Error) -> DirectoryError + use<> {
-        let path = self.path.join(STORE_DIR);
-        move |source| DirectoryError::Io { path, action: "update the data-loss marker in", source }
-    }
-
-    fn record_data_loss(&mut self, scope: LossScope, reason: &str) -> Result<(), DirectoryError> {
-        self.persist_data_loss_flag(true)?;
-        self.detected_loss = self.detected_loss.max(Some(scope));
         tracing::error!(
             why = reason,
             "possible loss of acknowledged writes; this node does not count toward read quorums \
@@ -401,26 +365,27 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Treats a data loss from before the restart as if this process had detected it.
-    pub fn admit_data_loss(&mut self, damage: &DamageLog) {
-        let scope = if damage.has_known_keys_loss() {
-            LossScope::KnownKeys
-        } else {
-            LossScope::UnknownKeys
+    /// Performs a write of the data-loss state machine. A marker stores `reason`.
+    pub fn apply(
+        &mut self,
+        log: &DamageLog,
+        write: Write,
+        reason: &str,
+    ) -> Result<(), DirectoryError> {
+        let written = match write {
+            Write::SetFlag => return self.persist_data_loss_flag(true),
+            Write::ClearFlag => return self.persist_data_loss_flag(false),
+            Write::StartCount(count) => {
+                self.begin_incarnation();
+                self.identity.starts = count;
+                return self.write_identity();
+            }
+            Write::Set(marker) => log.set(marker, reason),
+            Write::Clear(marker) => log.clear(marker),
+            Write::DeleteDamagedFiles => log.delete_damaged_files(),
         };
-        self.detected_loss = self.detected_loss.max(Some(scope));
-    }
-
-    /// Returns whether this process has detected or admitted a data loss.
-    pub fn has_detected_loss(&self) -> bool {
-        self.detected_loss.is_some()
-    }
-
-    /// Clears the data-loss flag after all missing writes have been recovered from other replicas.
-    pub fn clear_data_loss(&mut self, damage: &DamageLog) -> Result<(), DirectoryError> {
-        self.persist_data_loss_flag(false)?;
-        // The marker must outlast the flag, or a repeated recovery would warn about missing keys.
-        damage.clear_known_keys_loss().map_err(self.damage_log_error_mapper())
+        written
+            .map_err(io_error_mapper(&self.path.join(STORE_DIR), "record the data-loss state in"))
     }
 
     /// Leaves the flag unchanged in memory if the write fails, so that a retry is not skipped.
@@ -447,38 +412,16 @@ impl DataDirectory {
         Some(self.incarnation)
     }
 
-    /// Handles a peer's report that it has already recorded the start count `later` for this node.
-    /// Such a report means that the data directory was restored from a backup and has lost writes.
-    /// Begins a new incarnation with a higher start count, and returns it.
-    pub fn handle_later_start(
-        &mut self,
-        damage: &DamageLog,
-        later: u64,
-    ) -> Result<Incarnation, DirectoryError> {
+    /// Prevents the previous incarnation from being resumed.
+    pub fn abandon_previous_incarnation(&mut self) {
         self.resumable = None;
-        // Peers stop reporting the rollback once the start count is raised, so record it first.
-        self.record_missing_keys(damage, "a peer has seen a later start of this node")?;
-
-        self.begin_incarnation();
-        self.identity.starts = self.identity.starts.max(later) + 1;
-        self.write_identity()?;
-        Ok(self.incarnation)
     }
 
-    /// Records a data loss after a peer reports a higher WAL position for this node than the node
-    /// recovered at startup. Either the WAL was restored from a backup taken while the node was
-    /// running, or the tail of the WAL was lost. Returns `false` if a loss of unknown keys has
-    /// already been detected since startup.
-    pub fn handle_later_log_position(
-        &mut self,
-        damage: &DamageLog,
-    ) -> Result<bool, DirectoryError> {
-        if self.detected_loss == Some(LossScope::UnknownKeys) {
-            return Ok(false);
-        }
-        self.resumable = None;
-        let reason = "a peer has seen a later WAL position than this node recovered";
-        self.record_missing_keys(damage, reason).map(|()| true)
+    /// Switches to a new incarnation without announcing a new start, and returns it. Nothing needs to be
+    /// persisted, because only a clean shutdown lets a later start resume an incarnation.
+    pub fn replace_incarnation(&mut self) -> Incarnation {
+        (self.resumable, self.incarnation) = (None, Incarnation(clock::random_u128()));
+        self.incarnation
     }
 
     /// Sets the log position that was recovered at startup.
@@ -523,14 +466,13 @@ impl DataDirectory {
         self.incarnation
     }
 
-    /// Returns the startup information that this node announces to the other members.
+    /// Returns the startup information that this node announces until it knows of a loss.
     pub fn start(&self) -> StartAnnouncement {
         StartAnnouncement {
             count: self.identity.starts,
             incarnation: self.new_incarnation,
             recovered: self.recovered_position,
-            // A loss of known keys does not lower the WAL position, so peers must still check it.
-            knows_loss: self.detected_loss == Some(LossScope::UnknownKeys),
+            knows_loss: false,
         }
     }
 

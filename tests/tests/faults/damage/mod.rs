@@ -272,10 +272,8 @@ impl Fixture {
             "skip",
             "--yes",
         ]));
-        for node in &self.cluster.nodes {
-            let damaged = injury::list_files(&node.data_dir, "damaged-");
-            damaged.iter().for_each(|file| std::fs::remove_file(node.data_dir.join(file)).unwrap());
-        }
+        let names = Vec::from_iter(self.cluster.nodes.iter().map(|node| node.name.clone()));
+        run_ok(self.cluster.kvctl(&["nodes", "acknowledge-loss", "--yes"]).with_args(&names));
         assert_eq!(self.model.find_missing_keys(&self.cluster), [""; 0]);
         eventually("the status to be OK", || {
             operator::fetch_settled_status(&self.cluster).filter(operator::is_ok)

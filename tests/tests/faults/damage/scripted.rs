@@ -3,6 +3,7 @@
 use super::injury::list_files;
 use super::{Fixture, operator};
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
@@ -97,11 +98,29 @@ fn only_replica_stops_until_the_loss_is_accepted() {
     let status = eventually("the node to be stable", || {
         operator::fetch_settled_status(&cluster).filter(|it| !it.headline.contains("crashing"))
     });
-    assert!(!operator::is_ok(&status) && status.next.contains("damaged-*"), "{status:?}");
+    let command = "kvctl nodes acknowledge-loss n1";
+    assert!(!operator::is_ok(&status) && status.next.ends_with(command), "{status:?}");
     assert_eq!(run_ok(cluster.kvctl(&["get", "other"])), b"value");
     let retained = list_files(&node(&cluster), "damaged-");
     assert!(retained.iter().any(|file| file.extension().is_some()), "{retained:?}");
-    retained.iter().for_each(|file| fs::remove_file(node(&cluster).join(file)).unwrap());
+
+    let acknowledge = |flags: &[&str]| {
+        let output =
+            run(cluster.kvctl(&[&["nodes", "acknowledge-loss", "-o", "json"], flags].concat()));
+        let document: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        (output.status.code().unwrap(), document["data"][0].clone())
+    };
+    assert_eq!(acknowledge(&["n1"]).0, 9, "the command needs a confirmation");
+    assert_eq!(acknowledge(&["n1", "n9", "--yes"]).0, 3);
+    let (code, preview) = acknowledge(&["n1", "--dry-run"]);
+    assert_eq!((code, &preview["state"]), (0, &json!("unacknowledged")));
+    assert_eq!(preview["damaged_files"].as_array().unwrap().len(), retained.len() - 1);
+    assert_eq!(list_files(&node(&cluster), "damaged-"), retained);
+    for state in ["acknowledged", "none"] {
+        let (code, loss) = acknowledge(&["n1", "--yes"]);
+        assert_eq!((code, &loss["state"]), (0, &json!(state)));
+        assert_eq!(list_files(&node(&cluster), "damaged-").len(), 0);
+    }
     eventually("the status to be OK", || {
         operator::fetch_settled_status(&cluster).filter(operator::is_ok)
     });

@@ -11,7 +11,9 @@ use crate::node::lane::{BATCH_CALLS_MAX, CallReceiver, Lane, PendingCalls, Pendi
 use crate::node::peer::Peer;
 use crate::node::peer::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::wire::start_from_wire;
-use crate::node::{LossEvidence, LossReport, Node, clock_monitor};
+use crate::node::{Node, clock_monitor, data_loss};
+use crate::observed::vary_limit;
+use kvd_core::membership::data_loss::{Evidence, Report};
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::sickness;
@@ -380,13 +382,13 @@ impl Link {
     /// state.
     async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
-            self.report_loss(LossEvidence::LaterStart(stamp.forgot_starts)).await;
+            self.report_loss(Evidence::LaterStart(stamp.forgot_starts)).await;
             return Err(
                 "reported that this node's data directory was restored from an older copy".into()
             );
         }
         if stamp.forgot_data {
-            self.report_loss(LossEvidence::LaterWalPosition).await;
+            self.report_loss(Evidence::LaterWalPosition).await;
             return Err("reported that this node has lost writes".into());
         }
         if !self.peer.mark_confirmed() {
@@ -396,9 +398,9 @@ impl Link {
         Ok(())
     }
 
-    async fn report_loss(&self, evidence: LossEvidence) {
+    async fn report_loss(&self, evidence: Evidence) {
         let peer_name = self.node.name_of(self.peer.uid);
-        witness::on_loss_reported(&self.node, LossReport { peer_name, evidence }).await;
+        data_loss::report(&self.node, Report { evidence, peer_name }).await;
     }
 
     /// Sends queued calls and heartbeats. Returns when a send fails.
@@ -421,7 +423,7 @@ impl Link {
             }
             let mut bytes = 0;
             while bytes < BATCH_BYTES
-                && batch.len() < BATCH_CALLS_MAX
+                && batch.len() < vary_limit("calls per message", BATCH_CALLS_MAX, 2)
                 && let Some(outgoing) = call_queue.take()
             {
                 bytes += outgoing.bytes;

@@ -5,7 +5,7 @@ use crate::node::Node;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Sets the position that this process announces. Must be called before any link opens.
+/// Sets the position that this process announces. Must precede [`crate::node::data_loss::start`].
 pub fn pin(node: &Node) {
     if node.cluster().is_err() {
         return drop(node.store.mark_position_checked()); // a blank node has no neighbors
@@ -13,7 +13,7 @@ pub fn pin(node: &Node) {
     let mut directory = node.identity.lock_directory();
     let position = node.latest_loss.offset_recovered(directory.start().recovered);
     directory.set_recovered_position(position);
-    node.identity.refresh_start(&directory);
+    node.identity.stage_start(&directory);
     node.identity.is_position_pinned.store(true, Ordering::Release);
 }
 

@@ -6,20 +6,19 @@
 
 use super::position;
 use crate::node::peer::Peer;
-use crate::node::{Cluster, LossEvidence, LossReport, Node};
+use crate::node::{Cluster, Node, data_loss};
 use crate::store_errors::store_error_to_failure;
 use futures_util::future::join_all;
 use kvd_core::id::{Incarnation, Uid};
+use kvd_core::membership::data_loss::Event;
 use kvd_core::membership::start::{
     RecordedStart, StartAnnouncement, StartCheck, accepts_report_from_rolled_back_peer,
     check_start, is_ambiguous, yields_to_accuser,
 };
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
-use kvd_runtime::{blocking, clock};
-use kvd_storage::identity::{DataDirectory, DirectoryError};
 use proto::v1::Level;
-use std::error::Error;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,7 +123,7 @@ pub async fn check_peer_start(
     reported: StartAnnouncement,
 ) -> Result<StartCheck, Failure> {
     if !peer.has_confirmed() {
-        screen_again_if_recovering(node, cluster, peer);
+        report_first_contact(node, cluster, peer);
     }
     let mut newest = peer.start.lock().await;
     let verdict = check_reported_start(node, cluster, peer, reported);
@@ -233,25 +232,16 @@ pub fn connect_to_witnesses(node: &Node) {
     }
 }
 
-/// Raises the fence at startup. One neighbor's confirmation does not open it, because that neighbor
-/// may have been restored from a snapshot too.
-pub fn fence_until_checked_in(node: &Arc<Node>) {
-    // A node that has lost its metadata may still have records, and learns its layout from a peer.
-    if node.cluster().is_err() && !node.read_eligibility.is_eligible() && node.store.has_data() {
-        return node.fence().require_screening();
-    }
-    let Some(cluster) = node.layouts.cluster().filter(|it| !it.peers.is_empty()) else { return };
-    if !node.read_eligibility.is_eligible() {
-        return node.fence().require_screening();
-    }
-    node.fence().begin_check_in();
+/// Ends the check-in once every neighbor has responded or failed.
+pub fn start_check_in(node: &Arc<Node>) {
+    let Some(cluster) = node.layouts.cluster() else { return };
     let (this, until) = (Arc::clone(node), clock::now() + CHECK_IN_MAX);
     node.spawn(async move {
         let is_pending = |peer: &Arc<Peer>| !peer.has_confirmed() && !peer.has_ever_failed();
         while clock::now() < until && cluster.neighbor_peers().any(is_pending) {
             tokio::time::sleep(CHECK_IN_POLL_INTERVAL).await;
         }
-        this.fence().end_check_in();
+        data_loss::observe(&this, &Event::CheckedIn);
     });
 }
 
@@ -286,7 +276,7 @@ pub fn on_peer_confirmed(node: &Arc<Node>, peer: &Peer) {
     if cluster.neighbors.contains(&peer.uid) {
         position::release(node);
     }
-    screen_again_if_recovering(node, &cluster, peer);
+    report_first_contact(node, &cluster, peer);
     let resumable = node.identity.lock_directory().resumable_incarnation();
     let Some(resumable) = resumable.filter(|_| node.process.uptime() < RESUME_WITHIN) else {
         return;
@@ -303,142 +293,12 @@ pub fn on_peer_confirmed(node: &Arc<Node>, peer: &Peer) {
     }
 }
 
-/// Handles a peer's report that this node has lost data.
-#[boxed]
-pub(crate) async fn on_loss_reported(node: &Arc<Node>, report: LossReport) {
-    let Err(error) = record_loss(node, &report).await else { return };
-
-    // The peer may be gone before it can repeat the report, so the node keeps the report itself.
-    // Screening begins by retrying the write, so the fence stays raised until the loss is recorded.
-    if node.identity.unrecorded_loss.lock().replace(report.clone()).is_some() {
-        return;
-    }
-    node.fence().require_screening();
-    node.read_eligibility.revoke();
-    node.admission.changed.notify_one();
-
-    let cause = error.source().map(tracing::field::display);
-    tracing::error!(%error, cause, "failed to persist the data-loss flag");
-    let message = format!(
-        "{} reported that this node has lost data, but the node cannot record the loss ({error}). \
-         It rejects client requests, and retries the write every second. Check that the disk is \
-         writable and not full. Do not restart the node, because it would forget the report",
-        report.peer_name
-    );
-    node.events.add(Level::Critical, message);
-}
-
-/// Makes another attempt to record a reported loss. Returns `false` if no report was pending.
-#[boxed]
-pub async fn retry_unrecorded_loss(node: &Arc<Node>) -> bool {
-    let Some(report) = node.identity.unrecorded_loss.lock().clone() else { return false };
-    if record_loss(node, &report).await.is_ok() {
-        node.identity.unrecorded_loss.lock().take_if(|pending| *pending == report);
-    }
-    true
-}
-
-async fn record_loss(node: &Arc<Node>, report: &LossReport) -> Result<(), DirectoryError> {
-    match report.evidence {
-        LossEvidence::LaterStart(later) => record_rollback(node, &report.peer_name, later).await,
-        LossEvidence::LaterWalPosition => record_lost_writes(node, &report.peer_name).await,
-    }
-}
-
-/// Records that this node's data directory was restored from an older copy. `later` is the highest
-/// startup count that the peer has recorded for this node.
-async fn record_rollback(
-    node: &Arc<Node>,
-    peer_name: &str,
-    later: u64,
-) -> Result<(), DirectoryError> {
-    let reported = node.identity.start().count;
-    if reported > later {
-        return Ok(()); // a stale report from a link opened before the start count was raised
-    }
-
-    let this = Arc::clone(node);
-    let recorded = blocking::spawn(move || {
-        let mut directory = this.identity.lock_directory();
-        let incarnation = directory.handle_later_start(this.store.damage(), later)?;
-        this.store.set_incarnation(incarnation);
-        announce_data_loss(&this, &directory);
-        Ok(())
-    });
-    let Ok(recorded) = recorded.await else { return Ok(()) }; // the node is shutting down
-    recorded?;
-
-    let message = format!(
-        "this data directory is an older copy: {peer_name} has seen start {later} of this node, \
-         but this is start {reported}; starting a new incarnation, and excluding this node from \
-         read quorums until it is in sync"
-    );
-    node.events.add(Level::Critical, message);
-    Ok(())
-}
-
-/// Records that this node recovered less of its WAL than it had reported to a peer. Either the data
-/// directory was restored from a copy taken while the node was running, or the tail of the WAL was
-/// lost.
-async fn record_lost_writes(node: &Arc<Node>, peer_name: &str) -> Result<(), DirectoryError> {
-    let this = Arc::clone(node);
-    let recorded = blocking::spawn(move || {
-        let mut directory = this.identity.lock_directory();
-        let is_new = directory.handle_later_log_position(this.store.damage())?;
-        if is_new {
-            announce_data_loss(&this, &directory);
-        }
-        Ok(is_new)
-    });
-    let Ok(is_new) = recorded.await else { return Ok(()) }; // the node is shutting down
-
-    if is_new? {
-        let message = format!(
-            "this node lost writes that were on its disk: {peer_name} has seen a later WAL \
-             position than was recovered. The data directory may be a copy taken while the node \
-             was running. This node is excluded from read quorums until it is in sync"
-        );
-        node.events.add(Level::Critical, message);
-    }
-    Ok(())
-}
-
-/// Fences this node's records and then admits the loss, after which peers accept its messages again.
-fn announce_data_loss(node: &Node, directory: &DataDirectory) {
-    node.latest_loss.record(&node.store, directory.start().count);
-    node.fence().require_screening();
-    node.read_eligibility.revoke();
-    node.identity.refresh_start(directory);
-    node.admission.changed.notify_one();
-}
-
-/// Discards the progress of this node's recovery. Must be called before screening removes a record,
-/// because the node may have synchronized with the only other replica that stores it.
-pub async fn restart_recovery(node: &Arc<Node>) -> Result<(), String> {
-    let this = Arc::clone(node);
-    let restarted = blocking::spawn(move || {
-        let mut directory = this.identity.lock_directory();
-        // The recovery can complete just as screening begins.
-        if !directory.has_lost_data() {
-            let reason = "screening found values that may have been deleted";
-            directory.record_lost_values(this.store.damage(), reason)?;
-            this.identity.refresh_start(&directory);
-        }
-        this.read_eligibility.revoke();
-        Ok::<_, DirectoryError>(())
-    });
-    restarted.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
-}
-
-/// Handles the first contact with a neighbor that was down. In its absence, this node may have
-/// recovered deleted values from a replica whose rollback only that neighbor can detect.
-fn screen_again_if_recovering(node: &Node, cluster: &Cluster, peer: &Peer) {
+/// Informs a recovering node's state machine of the first contact with a neighbor that was down.
+fn report_first_contact(node: &Node, cluster: &Cluster, peer: &Peer) {
     if !node.read_eligibility.is_eligible()
-        && node.fence().is_open()
         && peer.has_ever_failed()
         && cluster.neighbors.contains(&peer.uid)
     {
-        node.fence().require_screening();
-        node.admission.changed.notify_one();
+        data_loss::observe(node, &Event::NeighborReturned);
     }
 }

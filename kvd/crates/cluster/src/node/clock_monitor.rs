@@ -10,6 +10,7 @@ use kvd_core::health::summary::describe_clock_offset;
 use kvd_core::id::Uid;
 use kvd_core::membership::clock_vote::{self, ClockDecision, Clocks, ROUND_TRIP_MS_MAX};
 use kvd_core::paxos::Lease;
+use kvd_core::version::hlc;
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task::boxed;
@@ -28,6 +29,10 @@ const READING_HEARTBEATS: u32 = 3;
 
 /// The maximum time for which a node waits for new readings after a step. Slower ones are unusable.
 const STEP_WAIT_MAX: Duration = Duration::from_millis(ROUND_TRIP_MS_MAX);
+
+/// The minimum interval between rewinds of the version clock, each of which adds an actor to every key
+/// that the node then writes.
+const REWIND_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 /// The recent readings of the peers' clocks, and the last decision.
 #[derive(Default)]
@@ -112,10 +117,25 @@ pub async fn run(node: Arc<Node>) {
     while node.layouts.cluster().is_none() {
         let _ = layouts.changed().await; // the sender lives as long as `node`
     }
+    let mut next_rewind = clock::now();
     loop {
         check(&node);
+        if next_rewind <= clock::now()
+            && node.clock.is_verified()
+            && hlc::is_far_ahead(node.store.clock_ceiling(), clock::now_ms())
+        {
+            rewind_version_clock(&node);
+            next_rewind = clock::now() + REWIND_INTERVAL_MIN;
+        }
         clock::sleep_until_tick(CHECK_INTERVAL).await;
     }
+}
+
+fn rewind_version_clock(node: &Node) {
+    let mut directory = node.identity.lock_directory();
+    let incarnation = directory.replace_incarnation();
+    drop(node.store.rewind_clock(incarnation)); // a storage failure stops the node
+    tracing::warn!(%incarnation, "new versions were dated in the future; starting a new incarnation");
 }
 
 /// Records a peer's response to the heartbeat that was sent at `sent`.

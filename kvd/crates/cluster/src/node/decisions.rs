@@ -1,6 +1,7 @@
 //! The cache of the promises that this node holds for the next Paxos round of idle keys.
 
 use super::KnownLayouts;
+use crate::observed::vary_limit;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
@@ -86,7 +87,7 @@ impl DecisionCache {
         let mut cache = self.0.lock();
         cache.newer_bytes += entry.size(key);
         cache.newer.insert(key.to_detached(), entry);
-        if cache.newer_bytes > CACHE_BYTES_MAX / 2 {
+        if cache.newer_bytes > vary_limit("decision cache", CACHE_BYTES_MAX, 4 * ENTRY_BYTES) / 2 {
             let full = std::mem::take(&mut *cache);
             cache.older = full.newer;
             drop(cache); // the evicted entries are freed without the lock

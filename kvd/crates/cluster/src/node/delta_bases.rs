@@ -1,6 +1,7 @@
 //! A cache of the encoded layout histories that were most recently exchanged with each peer. The
 //! next exchange with that peer is sent as a delta against the cached encoding.
 
+use crate::observed::vary_limit;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
@@ -106,7 +107,7 @@ impl ProgressBases {
             digest,
             history,
         });
-        entries.truncate(ENTRIES_MAX);
+        entries.truncate(vary_limit("delta bases", ENTRIES_MAX, 1));
     }
 }
 

@@ -4,6 +4,7 @@
 //! rollback. After a data loss, it stays raised until the node has screened its records (see
 //! [`kvd_core::repair::screening`]).
 
+use kvd_core::membership::data_loss::{Access, ScreeningId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::call;
@@ -15,14 +16,11 @@ use tokio::time::Instant;
 /// The time after the start of screening during which client requests wait instead of failing.
 const CLIENT_WAIT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum State {
-    #[default]
-    Open,
-    CheckingIn,
-    Screening {
-        since: Instant,
-    },
+#[derive(Clone, Copy, Default)]
+struct State {
+    access: Access,
+    /// The time at which `access` last changed.
+    since: Option<Instant>,
 }
 
 /// The fence around a node's records.
@@ -41,7 +39,7 @@ impl Fence {
 
     /// Returns an error while the node is screening its records.
     pub fn check(&self) -> Result<(), Failure> {
-        if self.is_open() || self.screening_since().is_none() {
+        if self.is_open() || self.screening().is_none() {
             Ok(())
         } else {
             Err(errors::node_screening())
@@ -51,9 +49,9 @@ impl Fence {
     /// Admits a client request, which has not read any record yet and can therefore wait.
     pub async fn admit_client(&self) -> Result<(), Failure> {
         if self.admit_call().await.is_err()
-            && let Some(since) = self.screening_since()
+            && let Some((_, since)) = self.screening()
         {
-            let opened = self.wait_until(|state| *state == State::Open);
+            let opened = self.wait_until(|access| access == Access::Open);
             let _ = Box::pin(tokio::time::timeout_at(since + CLIENT_WAIT, opened)).await;
         }
         self.check()
@@ -62,51 +60,41 @@ impl Fence {
     /// Admits a call to or from a peer.
     pub(crate) async fn admit_call(&self) -> Result<(), Failure> {
         if !self.is_open() {
-            Box::pin(self.wait_until(|state| *state != State::CheckingIn)).await;
+            Box::pin(self.wait_until(|access| access != Access::CheckingIn)).await;
         }
         self.check()
     }
 
-    pub(crate) fn begin_check_in(&self) {
-        self.transition(Some(State::Open), State::CheckingIn);
-    }
-
-    pub(crate) fn end_check_in(&self) {
-        self.transition(Some(State::CheckingIn), State::Open);
-    }
-
-    pub(crate) fn require_screening(&self) {
-        self.transition(None, State::Screening { since: clock::now() });
-    }
-
-    /// Waits until screening is required, and returns the time at which it became necessary.
-    pub async fn wait_for_screening(&self) -> Instant {
-        self.wait_until(|state| matches!(state, State::Screening { .. })).await;
-        self.screening_since().unwrap_or_else(clock::now)
-    }
-
-    /// Opens the fence, unless another data loss was detected after `since`.
-    pub fn end_screening(&self, since: Instant) {
-        self.transition(Some(State::Screening { since }), State::Open);
-    }
-
-    fn screening_since(&self) -> Option<Instant> {
-        match *self.state.borrow() {
-            State::Screening { since } => Some(since),
-            State::Open | State::CheckingIn => None,
+    /// Waits until screening is required. Returns its ID, and the time at which it became necessary.
+    pub async fn wait_for_screening(&self) -> (ScreeningId, Instant) {
+        loop {
+            self.wait_until(|access| matches!(access, Access::Screening(_))).await;
+            if let Some(screening) = self.screening() {
+                return screening;
+            }
         }
     }
 
-    async fn wait_until(&self, is_reached: fn(&State) -> bool) {
-        let _ = self.state.subscribe().wait_for(is_reached).await; // `self` owns the sender
+    fn screening(&self) -> Option<(ScreeningId, Instant)> {
+        let State { access: Access::Screening(id), since } = *self.state.borrow() else {
+            return None;
+        };
+        Some((id, since?))
     }
 
-    fn transition(&self, from: Option<State>, to: State) {
-        self.state.send_modify(|state| {
-            if from.is_none_or(|from| from == *state) {
-                *state = to;
-                self.is_raised.store(to != State::Open, Ordering::Release);
+    async fn wait_until(&self, is_reached: fn(Access) -> bool) {
+        // `self` owns the sender.
+        let _ = self.state.subscribe().wait_for(|state| is_reached(state.access)).await;
+    }
+
+    pub(super) fn set_access(&self, access: Access) {
+        self.state.send_if_modified(|state| {
+            let is_changed = state.access != access;
+            if is_changed {
+                *state = State { access, since: Some(clock::now()) };
+                self.is_raised.store(access != Access::Open, Ordering::Release);
             }
+            is_changed
         });
     }
 }

@@ -7,8 +7,7 @@ use bytes::Buf;
 use kvd_core::membership::start::offset_position;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
-use kvd_storage::Store;
-use kvd_storage::identity::DataDirectory;
+use kvd_storage::{Completion, Store};
 use tokio::time::Instant;
 
 /// Name of the node metadata entry that holds the start count and the time of the loss.
@@ -36,9 +35,9 @@ impl Loss {
     }
 
     /// Queues the entry, which becomes durable before any write that is acknowledged later.
-    fn persist(self, store: &Store) {
+    fn persist(self, store: &Store) -> Completion<()> {
         let entry = [self.start_count, self.at_ms].map(u64::to_be_bytes).concat();
-        drop(store.put_node_metadata(ENTRY, entry));
+        store.put_node_metadata(ENTRY, entry)
     }
 
     fn time_ms(self, now_ms: u64) -> u64 {
@@ -55,31 +54,23 @@ pub struct LatestLoss {
 }
 
 impl LatestLoss {
-    /// Loads the record, and replaces it if a loss was detected while the store was opened.
-    pub(super) fn open(store: &Store, directory: &mut DataDirectory) -> Self {
-        let stored = Loss::load(store);
-        // An older release did not record its losses, and a crash can precede the record.
-        if stored.is_none() && directory.has_lost_data() {
-            directory.admit_data_loss(store.damage());
-        }
-        let stored = stored.unwrap_or_default();
-        let this = Self { loss: Mutex::new(stored), inherited_count: stored.start_count };
-        if directory.has_detected_loss() {
-            // A loss of known keys does not lower the WAL position. Offsetting the position anyway
-            // would hide a rollback that no peer has detected yet.
-            let start = directory.start();
-            this.record(store, if start.knows_loss { start.count } else { stored.start_count });
-        }
-        this
+    pub(super) fn open(store: &Store) -> Self {
+        let stored = Loss::load(store).unwrap_or_default();
+        Self { loss: Mutex::new(stored), inherited_count: stored.start_count }
+    }
+
+    pub(super) fn is_recorded(&self) -> bool {
+        self.loss.lock().at_ms > 0
     }
 
     /// Records a loss that has just been detected. A disk is not replaced under a running process, so
     /// a second report concerns the same loss and keeps its time.
-    pub(crate) fn record(&self, store: &Store, start_count: u64) {
+    pub(super) fn record(&self, store: &Store, start_count: Option<u64>) -> Completion<()> {
         let mut loss = self.loss.lock();
         loss.detected_at.get_or_insert_with(clock::now);
-        (loss.start_count, loss.at_ms) = (start_count, loss.time_ms(clock::now_ms()));
-        loss.persist(store);
+        loss.start_count = start_count.unwrap_or(loss.start_count);
+        loss.at_ms = loss.time_ms(clock::now_ms());
+        loss.persist(store)
     }
 
     /// Returns the time of the loss according to a clock that currently reads `now_ms`. For a loss
@@ -94,7 +85,7 @@ impl LatestLoss {
         let at_ms = loss.time_ms(clock::now_ms());
         if at_ms.abs_diff(loss.at_ms) > CORRECTION_MIN_MS {
             loss.at_ms = at_ms;
-            loss.persist(store);
+            drop(loss.persist(store));
         }
     }
 

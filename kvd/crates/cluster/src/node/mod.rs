@@ -6,6 +6,7 @@ pub mod call_flow;
 pub mod clock_monitor;
 mod cluster;
 pub mod damaged_keys;
+pub mod data_loss;
 pub(crate) mod decisions;
 pub mod delta_bases;
 mod duplicates;
@@ -42,7 +43,6 @@ pub mod wire;
 pub use cluster::{Cluster, KnownLayouts, Layouts, Locality, SplitPeer};
 pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
-pub(crate) use identity::{LossEvidence, LossReport};
 pub use loss::LatestLoss;
 pub use paxos::PaxosState;
 pub use process::Process;
@@ -52,6 +52,7 @@ pub use status::StatusReporter;
 
 use crate::node::events::EventLog;
 use clock_monitor::ClockMonitor;
+use data_loss::DataLossDriver;
 use duplicates::Duplicates;
 use features::Features;
 use fence::Fence;
@@ -107,6 +108,8 @@ pub struct Node {
 
     /// The local storage engine.
     pub store: Store,
+    /// The state of this node's recovery from a data loss.
+    pub data_loss: DataLossDriver,
     /// Tracks whether this node's replicas count toward read quorums.
     pub read_eligibility: ReadEligibility,
     /// The record of this node's latest data loss.
@@ -164,7 +167,7 @@ impl Node {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub fn new(
-        mut directory: DataDirectory,
+        directory: DataDirectory,
         address: String,
         store: Store,
         security: Security,
@@ -176,8 +179,9 @@ impl Node {
             uid: directory.uid(),
             address,
             redis_address: OnceLock::new(),
-            read_eligibility: ReadEligibility::from_directory(&directory),
-            latest_loss: LatestLoss::open(&store, &mut directory),
+            data_loss: DataLossDriver::default(),
+            read_eligibility: ReadEligibility::default(),
+            latest_loss: LatestLoss::open(&store),
             lost_keys: Default::default(),
             damaged_keys: Default::default(),
             features,

@@ -3,11 +3,11 @@
 
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::data_loss::RecoveryId;
 use kvd_core::membership::read_eligibility::Recovery;
 use kvd_core::placement::history::PartitionSet;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
-use kvd_storage::identity::DataDirectory;
 use proto::token::Token;
 use proto::v1::{NodeStats, RecoveredPartitions};
 use std::sync::Arc;
@@ -15,26 +15,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// Tracks whether this node counts toward read quorums.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct ReadEligibility {
-    eligible: AtomicBool,
-    /// The time at which eligibility was revoked. Anti-entropy rounds that began earlier cannot
-    /// prove that the node has caught up.
-    revoked_at: Mutex<Instant>,
-    /// The progress since `revoked_at`. It is not persisted, because the rounds can be repeated.
+    /// Lets the request path skip the locks.
+    is_revoked: AtomicBool,
+    /// The latest attempt to recover, and the time at which it began.
+    attempt: Mutex<Option<(RecoveryId, Instant)>>,
+    /// The progress of that attempt. It is not persisted, because the rounds can be repeated.
     recovery: Mutex<Arc<Recovery>>,
 }
 
 impl ReadEligibility {
-    /// Initializes read eligibility from the data-loss flag in the data directory.
-    pub fn from_directory(directory: &DataDirectory) -> Self {
-        let eligible = AtomicBool::new(!directory.has_lost_data());
-        Self { eligible, revoked_at: Mutex::new(clock::now()), recovery: Mutex::default() }
-    }
-
     /// Returns whether this node counts toward the read quorums of all partitions.
     pub fn is_eligible(&self) -> bool {
-        self.eligible.load(Ordering::Acquire)
+        !self.is_revoked.load(Ordering::Acquire)
     }
 
     /// Returns whether this node counts toward the read quorum of `key`.
@@ -52,30 +46,19 @@ impl ReadEligibility {
         (!self.is_eligible()).then(|| Arc::clone(&self.recovery.lock()))
     }
 
-    /// Records progress, unless the node has lost data again since `revoked_at`.
-    pub fn record_progress(&self, revoked_at: Instant, recovery: Recovery) {
-        let latest = self.revoked_at.lock();
-        if *latest == revoked_at {
-            *self.recovery.lock() = Arc::new(recovery);
-        }
+    /// Returns the current attempt to recover and the time at which it began, or `None` if the node has
+    /// not lost data. Anti-entropy rounds that began earlier cannot prove that the node has caught up.
+    pub fn attempt(&self) -> Option<(RecoveryId, Instant)> {
+        *self.attempt.lock()
     }
 
-    /// Excludes the node from read quorums. The caller is responsible for the data-loss flag.
-    pub fn revoke(&self) {
-        let mut revoked_at = self.revoked_at.lock();
-        *revoked_at = clock::now();
-        *self.recovery.lock() = Arc::default();
-        self.eligible.store(false, Ordering::Release);
-    }
-
-    /// Includes the node in read quorums again. The caller has already cleared the data-loss flag.
-    pub fn restore(&self) {
-        self.eligible.store(true, Ordering::Release);
-    }
-
-    /// Returns the time at which the node was excluded from read quorums.
-    pub fn revoked_at(&self) -> Instant {
-        *self.revoked_at.lock()
+    pub(super) fn set_recovery(&self, recovery: Option<(RecoveryId, &Arc<Recovery>)>) {
+        let mut attempt = self.attempt.lock();
+        *attempt = recovery.map(|(id, progress)| {
+            *self.recovery.lock() = Arc::clone(progress);
+            attempt.filter(|(current, _)| *current == id).unwrap_or_else(|| (id, clock::now()))
+        });
+        self.is_revoked.store(attempt.is_some(), Ordering::Release);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::node::Node;
 use crate::node::proposals::QueuedProposal;
+use crate::observed::vary_limit;
 use kvd_core::id::RequestId;
 use kvd_core::key::Key;
 use kvd_core::paxos::Register;
@@ -75,7 +76,7 @@ pub(super) async fn evaluate(
             Kind::SlowProgram => {
                 evaluated.len() >= WRITES_MAX / 2 || now - started > SLOW_PROGRAMS_TIME_MAX
             }
-            Kind::Write => evaluated.len() >= WRITES_MAX,
+            Kind::Write => evaluated.len() >= vary_limit("writes per round", WRITES_MAX, 2),
             Kind::Read => false,
         };
         if is_round_full

@@ -6,12 +6,13 @@ use super::{
     read_remote, send_read,
 };
 use crate::node::lane::{CallError, Lane};
-use crate::node::{Cluster, Node, compute_deadline};
+use crate::node::{Cluster, Node, compute_deadline, data_loss};
 use crate::store_errors::store_error_to_failure;
 use futures_util::future::{FutureExt, join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::data_loss::Event;
 use kvd_core::repair::heal::{Rebuild, RebuildOutcome, RebuildSources, find_hint_holders};
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -143,7 +144,7 @@ fn report_outdated_key(node: &Node, key: &Key) -> Result<(), Failure> {
         "the latest write to this key may be lost: too few of its copies are intact"
     );
     let reason = format!("too few copies of the key with hash {key_hash} were intact");
-    blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason)).map_err(
+    blocking::run_in_place(|| data_loss::handle(node, &Event::KeysMayBeMissing, &reason)).map_err(
         |error| {
             errors::corrupt_copy(format!(
                 "cannot record the loss of the record's latest write: {error}"

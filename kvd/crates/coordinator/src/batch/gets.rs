@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline};
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::replica::selection::{compute_hedge_delay, mark_late, rank_node};
 use kvd_cluster::replica::{KeyBatch, many, read_many_remote};
 use kvd_core::id::Uid;
@@ -247,7 +248,10 @@ impl BatchReader {
                     let (keys, outline) = indexes.iter().map(key).unzip();
                     self.request_copies(*target, KeyBatch { keys, outline }, indexes, bytes_max)
                 };
-                indexes.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
+                indexes
+                    .chunks(vary_limit("keys per batch read", CALL_KEYS_MAX, 2))
+                    .map(part)
+                    .collect::<Vec<_>>()
             };
             asks.iter().flat_map(parts).collect::<Vec<_>>()
         };

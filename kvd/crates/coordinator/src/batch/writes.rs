@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::{Node, compute_deadline};
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::ConflictPolicy;
@@ -274,7 +275,12 @@ fn split_into_groups<T>(writes: Vec<(BatchItem, T)>) -> Vec<Vec<(BatchItem, T)>>
         let length = write.0.request.fields().value_len();
         bytes += length;
         match groups.last_mut() {
-            Some(last) if last.len() < CALL_KEYS_MAX && bytes <= CALL_BYTES_MAX => last.push(write),
+            Some(last)
+                if last.len() < vary_limit("keys per batch write", CALL_KEYS_MAX, 2)
+                    && bytes <= CALL_BYTES_MAX =>
+            {
+                last.push(write)
+            }
             _ => {
                 groups.push(vec![write]);
                 bytes = length;

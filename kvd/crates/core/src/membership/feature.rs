@@ -54,6 +54,10 @@ pub enum Feature {
     SafeHintDrops,
     /// Listing the keys that had a corrupt copy, and persisting those that may be outdated.
     DamagedKeys,
+    /// Acknowledging that keys may be missing with an admin request.
+    LossAcknowledgement,
+    /// A collection horizon that is derived from the collected versions.
+    ExactHorizons,
 }
 
 impl Feature {
@@ -64,7 +68,9 @@ impl Feature {
             | Self::ConfirmedLeases
             | Self::NOrigins
             | Self::SafeHintDrops
-            | Self::DamagedKeys => Level(13),
+            | Self::DamagedKeys
+            | Self::LossAcknowledgement
+            | Self::ExactHorizons => Level(13),
         }
     }
 
@@ -76,6 +82,8 @@ impl Feature {
             Self::NOrigins => "recording the origin of a replication factor",
             Self::SafeHintDrops => "dropping hints without --force=data-loss",
             Self::DamagedKeys => "listing damaged keys",
+            Self::LossAcknowledgement => "acknowledging a data loss",
+            Self::ExactHorizons => "recording the times of collected versions",
         }
     }
 }

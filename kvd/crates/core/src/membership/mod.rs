@@ -13,6 +13,7 @@
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
 //! | [`claim`] | Telling a node that has moved from a copy of its disk |
 //! | [`starvation`] | Longer timeouts on a node that lacks CPU time |
+//! | [`data_loss`] | The steps from a data loss back to normal service |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`rejoin`] | Readiness of a restarted node |
 //! | [`reservation`] | The exclusive right to stop a node |
@@ -21,6 +22,7 @@
 
 pub mod claim;
 pub mod clock_vote;
+pub mod data_loss;
 pub mod directory;
 pub mod feature;
 pub mod gossip;

@@ -1,8 +1,10 @@
 //! A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). Its counters follow
 //! the wall clock, but never repeat or decrease, even if the wall clock jumps.
 //!
-//! Correctness relies only on uniqueness and monotonicity. The embedded milliseconds are used for
-//! display, for example to show when a value was written or how far a replica lags.
+//! Causality relies only on uniqueness and monotonicity within an incarnation. The embedded
+//! milliseconds show when a value was written or how far a replica lags. A tombstone also cannot be
+//! [collected](crate::repair::screening) before their time, so a node whose clock
+//! [is far ahead](is_far_ahead) begins a new incarnation with a new clock.
 
 use std::fmt;
 
@@ -55,7 +57,13 @@ pub struct HybridClock {
 /// How far ahead of the current timestamp the clock sets its persisted upper bound (the ceiling),
 /// in milliseconds. Reserving timestamps in advance means that most writes do not have to persist a
 /// new ceiling.
-const CEILING_STEP_MS: u64 = 10_000;
+pub(crate) const CEILING_STEP_MS: u64 = 10_000;
+
+/// Returns whether a clock with the persisted upper bound `ceiling` has followed a wrong time. It would
+/// otherwise keep dating versions in the future until `now_ms` has caught up.
+pub fn is_far_ahead(ceiling: Counter, now_ms: u64) -> bool {
+    ceiling.is_too_far_ahead(now_ms.saturating_add(CEILING_STEP_MS))
+}
 
 impl HybridClock {
     /// Creates a clock that resumes above `ceiling`, the last persisted value.

@@ -40,6 +40,7 @@ pub use outline::Outline;
 pub use receipts::{AttemptTag, ForwardingId, KnownWrite, RETRIED_MAX};
 pub use retire::RETIREMENT_THRESHOLD;
 pub use skew::SkewRepair;
+pub use stale::VersionTime;
 pub use view::VisibleValue;
 pub(crate) use view::parse_integer;
 pub use write::{

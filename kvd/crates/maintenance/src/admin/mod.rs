@@ -13,6 +13,7 @@
 //! | `reservation` | The exclusive right to stop a node during a rolling restart |
 //! | `disk` | Disk usage monitoring and rejecting puts when the disk is full |
 //! | `compact` | Reclaiming free space in the database |
+//! | `loss` | Acknowledging that keys may be missing |
 //! | `events` | Recent events on each node |
 //! | `hot` | Detection of hot keys and key groups |
 //! | `traffic` | The clients and keys that cause the load |
@@ -30,6 +31,7 @@ pub mod disk;
 pub mod drain;
 pub mod events;
 pub mod hot;
+pub mod loss;
 mod observations;
 pub mod page;
 mod recovery;

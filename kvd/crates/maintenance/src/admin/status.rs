@@ -82,7 +82,8 @@ pub fn collect_node_stats(
         draining: node.admission.is_closed(),
         stopping: node.admission.is_stopping(),
         duplicates: node.duplicates.list(),
-        collection_horizon_ms: Some(repair.horizon.get_ms()),
+        collection_horizon_ms: Some(repair.horizon.estimate_ms()),
+        collected: repair.horizon.exact(),
         quarantine_bytes: node.status.quarantine_bytes(),
         has_unrecovered_damage: node.store.damage().is_unrecovered(),
         uses_deleted_file: node.store.damage().uses_deleted_file(),
@@ -115,7 +116,7 @@ pub fn collect_node_stats(
 
 fn describe_unrecorded_loss(node: &Node) -> Option<String> {
     let problem = "cannot record a data loss, because its data directory is not writable";
-    node.identity.has_unrecorded_loss().then(|| problem.to_owned())
+    node.data_loss.unrecorded_report().map(|_| problem.to_owned())
 }
 
 /// Returns `None` in a simulation, whose messages must not depend on the real process.

@@ -202,10 +202,10 @@ fn add_damage_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView
     verdict.impact += "; keys of which no replica kept an intact copy are absent or stale";
     verdict.set_level(verdict.level().max(v1::Level::Degraded));
     if verdict.next.is_empty() {
-        let first = names[..names.len().min(DAMAGED_NODES_SHOWN_MAX)].join(", ");
+        let first = names[..names.len().min(DAMAGED_NODES_SHOWN_MAX)].join(" ");
         verdict.next = format!(
-            "restore a backup from before the loss, then delete DATA_DIR/store/damaged-* on {first}: \
-             kvctl backup restore DIR --backup ID --on-conflict skip"
+            "restore a backup from before the loss with `kvctl backup restore DIR --backup ID \
+             --on-conflict skip`, and then run: kvctl nodes acknowledge-loss {first}"
         );
     }
     verdict

@@ -53,6 +53,7 @@ pub(super) async fn drop_unowned_partitions(
                 keyspace,
                 partition,
                 origin: None,
+                is_new: false,
                 under: newest.origin,
                 candidates,
                 needed,

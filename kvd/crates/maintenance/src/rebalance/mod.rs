@@ -415,7 +415,6 @@ async fn fetch_and_sync_partitions(
         return Ok(());
     }
     for task in done.iter().filter(|task| task.is_new) {
-        rebalancer.horizon.advance().await?;
         let id = (task.keyspace, bits, task.partition, task.origin);
         rebalancer.with_transfer(id, |copy| (copy.synced, copy.is_fetched) = (true, true));
     }

@@ -6,8 +6,9 @@ use crate::repair::anti_entropy::{self, SpanGroupId, SpanGroups};
 use futures_util::future::join_all;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::parse_layout_id;
-use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::node::{Cluster, Node, data_loss};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
+use kvd_core::membership::data_loss::Event;
 use kvd_core::membership::liveness::State;
 use kvd_core::placement::history::{ConfigCoverage, SyncTask};
 use kvd_core::placement::partners::{PartnerState, select_partners};
@@ -15,10 +16,10 @@ use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
 use kvd_runtime::task::boxed;
+use kvd_storage::identity::DirectoryError;
 use proto::token::Token;
 use proto::v1::TreeCall;
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 
 /// A partition that must be synchronized with other replicas.
@@ -28,6 +29,8 @@ pub(super) struct SyncRequirement {
     /// The layout that introduced the new replica set, or `None` if the partition is being
     /// synchronized so that this node can drop it.
     pub(super) origin: Option<LayoutId>,
+    /// Whether this node is becoming a replica of the partition.
+    pub(super) is_new: bool,
     /// The layout that assigns the partition to the nodes in `candidates`.
     pub(super) under: LayoutId,
     /// The other replicas that this node may synchronize the partition with.
@@ -88,19 +91,17 @@ async fn sync_with_all_peers(
             spans.push(Span::for_partition(need.partition, 1 << bits));
         }
         Some(async move {
-            (
-                (uid, state),
-                indexes,
-                anti_entropy::sync_with_peer(
-                    &rebalancer.node,
-                    &rebalancer.tree,
-                    cluster,
-                    peer,
-                    work,
-                    state,
-                )
-                .await,
-            )
+            let outcome = async {
+                let tree = &rebalancer.tree;
+                let result =
+                    anti_entropy::sync_with_peer(node, tree, cluster, peer, work, state).await?;
+                if indexes.iter().any(|at| requirements[*at].is_new) {
+                    rebalancer.horizon.inherit_from(peer).await?;
+                }
+                Ok::<_, String>(result)
+            };
+            let outcome = outcome.await;
+            ((uid, state), indexes, outcome)
         })
     });
     // For each partition, count the in-sync peers that have not lost acknowledged writes.
@@ -257,14 +258,18 @@ pub(super) async fn run_sync_tasks(
 
 /// Takes over the warning that keys may be missing from the sources of `tasks`, so that it outlasts
 /// their removal.
-fn inherit_damage_report(node: &Node, cluster: &Cluster, tasks: &[SyncTask]) -> io::Result<()> {
+fn inherit_damage_report(
+    node: &Node,
+    cluster: &Cluster,
+    tasks: &[SyncTask],
+) -> Result<(), DirectoryError> {
     let is_damaged = |uid: &&Uid| {
         cluster.peers.get(uid).is_some_and(|peer| peer.status().has_unrecovered_damage)
     };
     let mut sources = tasks.iter().filter(|task| task.is_new).flat_map(|task| &task.candidates);
     let Some(source) = sources.find(is_damaged) else { return Ok(()) };
     let reason = format!("keys may have been missing on {}", cluster.name_of(*source));
-    blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason))
+    blocking::run_in_place(|| data_loss::handle(node, &Event::KeysMayBeMissing, &reason)).map(drop)
 }
 
 fn build_sync_requirement(
@@ -285,6 +290,7 @@ fn build_sync_requirement(
         keyspace: task.keyspace,
         partition: task.partition,
         origin: Some(task.origin),
+        is_new: task.is_new,
         under: *under,
         needed: needed
             .saturating_sub(usize::from(counts) + count_unrecoverable(cluster, task, &others)),

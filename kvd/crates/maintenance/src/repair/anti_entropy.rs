@@ -8,6 +8,7 @@ use futures_util::future::{join, join_all};
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::proposer;
 use kvd_cluster::replica::corrupt::read_with_repair;
 use kvd_cluster::replica::{ReplicaCopy, ReplicaTarget, merge_local, merge_remote, read_copy};
@@ -299,7 +300,10 @@ impl AntiEntropyRound<'_> {
                 continue;
             }
             let leaves = self.recheck_leaves(keyspace, leaves).await?;
-            for leaves in leaves.chunks(LEAVES_MAX * pipeline_depth(self.peer.round_trip())) {
+            for leaves in leaves.chunks(
+                vary_limit("leaves per comparison", LEAVES_MAX, 4)
+                    * pipeline_depth(self.peer.round_trip()),
+            ) {
                 self.repair_leaves(keyspace, leaves).await?;
             }
         }

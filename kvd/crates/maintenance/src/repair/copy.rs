@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_cluster::node::lane::CallError;
+use kvd_cluster::observed::vary_limit;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::quorum::scan::ScanPosition;
@@ -33,7 +34,7 @@ pub(crate) fn build_page_request(
         from_token: token.to_bytes().to_vec().into(),
         after_key,
         to_token: last.to_bytes().to_vec().into(),
-        limit: PAGE_RECORDS,
+        limit: vary_limit("transfer page", PAGE_RECORDS, 3),
         ..ScanCall::default()
     }
 }

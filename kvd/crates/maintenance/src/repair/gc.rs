@@ -11,7 +11,7 @@ mod retire;
 
 pub use grace_log::GraceLogOptions;
 
-use super::horizon::CollectionHorizon;
+use super::horizon::{CollectionHorizon, horizon_from_wire, horizon_to_wire};
 use super::merkle_tree::MerkleTree;
 use super::ttl_purge;
 use bytes::Bytes;
@@ -22,18 +22,23 @@ use kvd_cluster::membership::unknown_layouts;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::clock_vote::is_in_future;
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::KeyspacePartition;
 use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::reap::{self, CollectionBlocker, GracePeriodTracker, TombstoneStatus};
+use kvd_core::repair::screening::Horizon;
+use kvd_core::version::object::Outline;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task::boxed;
-use kvd_storage::{CopyPriority, RecordState, Store};
+use kvd_storage::{CopyPriority, EncodedCopy, RecordState, Store, StoreError};
 use proto::format::counted;
 use proto::v1::{
     GcCall, GcReply, GcRequest, GcView, Level, ReapAnswer, ReapCall, ReapSay, Tombstone, answer,
@@ -77,6 +82,9 @@ const BLOCKERS_LISTED_MAX: usize = 16;
 
 /// The reason that is recorded for a holder that is down.
 const UNREACHABLE: &str = "is unreachable";
+
+/// The reason that is recorded for versions that were written by a node whose clock was ahead.
+const FUTURE_VERSIONS: &str = "has versions of these keys that are dated in the future";
 
 /// Pause between batches of tombstones, to give client requests priority.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
@@ -245,8 +253,11 @@ impl TombstoneCollector {
         };
         let tombstones: Vec<(Key, Digest)> =
             params.tombstones.into_iter().map(parse).collect::<Result<_, Failure>>()?;
-        if params.remove || params.retire {
-            self.horizon.advance().await?;
+        if params.remove {
+            let collected = params.collected.map(horizon_from_wire);
+            self.horizon.advance(collected.unwrap_or(self.horizon.estimate_current())).await?;
+        } else if params.retire && !node.has_feature(Feature::ExactHorizons) {
+            self.horizon.advance(Horizon::EMPTY).await?;
         }
         if params.remove && !params.retire {
             let removed = node.store.collect_tombstones(tombstones.clone()).await;
@@ -329,6 +340,15 @@ struct Participants {
     holders: Holders,
 }
 
+/// The purpose of a query to the holders.
+#[derive(Clone, Copy)]
+enum Query {
+    Confirm,
+    /// The holders advance their horizons, and then remove any tombstones. The horizon is unset before
+    /// protocol level 13.
+    Forget(Option<Horizon>),
+}
+
 /// A tombstone that may be collectable.
 struct TombstoneCandidate {
     key: Key,
@@ -346,7 +366,12 @@ impl CollectionPass<'_> {
         let mut after: Option<Key> = None;
         loop {
             self.yield_and_check_members().await?;
-            let read = move |store: &Store| store.list_tombstones(after.as_ref(), INDEX_PAGE_KEYS);
+            let read = move |store: &Store| {
+                store.list_tombstones(
+                    after.as_ref(),
+                    vary_limit("tombstone page", INDEX_PAGE_KEYS, 2),
+                )
+            };
             let page =
                 self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
@@ -358,8 +383,13 @@ impl CollectionPass<'_> {
         let mut after: Option<(u64, Key)> = None;
         loop {
             self.yield_and_check_members().await?;
-            let read =
-                move |store: &Store| store.expired_keys(after.as_ref(), now_ms, INDEX_PAGE_KEYS);
+            let read = move |store: &Store| {
+                store.expired_keys(
+                    after.as_ref(),
+                    now_ms,
+                    vary_limit("tombstone page", INDEX_PAGE_KEYS, 2),
+                )
+            };
             let page =
                 self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
@@ -531,7 +561,7 @@ impl CollectionPass<'_> {
         &mut self,
         candidates: Vec<TombstoneCandidate>,
     ) -> Vec<TombstoneCandidate> {
-        let responses = self.query_holders(&candidates, false).await;
+        let responses = self.query_holders(&candidates, Query::Confirm).await;
         let now_ms = self.node.process.uptime_ms();
         let grace_period_ms = self.grace_period.as_millis() as u64;
         let mut confirmed = Vec::new();
@@ -566,16 +596,57 @@ impl CollectionPass<'_> {
         confirmed
     }
 
+    /// Returns the candidates whose versions are old enough to be forgotten, and the horizon that covers
+    /// those versions. The others stay confirmed, and the next pass checks them again.
+    async fn select_forgettable(
+        &mut self,
+        mut confirmed: Vec<TombstoneCandidate>,
+    ) -> Result<(Vec<TombstoneCandidate>, Option<Horizon>), String> {
+        if confirmed.is_empty() || !self.node.has_feature(Feature::ExactHorizons) {
+            return Ok((confirmed, None));
+        }
+        let records = Vec::from_iter(confirmed.iter().map(|it| (it.key.clone(), it.digest)));
+        let read_time = match self.subject {
+            CollectionTarget::Tombstones => read_superseded_time,
+            CollectionTarget::Actors => retire::read_marked_time,
+        };
+        let times = self.gc.tree.run_blocking_read(move |store| {
+            store.prefetch(records.iter().map(|(key, _)| key));
+            let read = |(key, digest): &(Key, Digest)| match read_time(store, key, *digest) {
+                Err(StoreError::BadRecord) => Ok(None),
+                time => time,
+            };
+            records.iter().map(read).collect::<Result<Vec<_>, _>>()
+        });
+        let mut times = times.await.map_err(|failure| failure.what)?.into_iter();
+
+        let (now_ms, mut horizon) = (clock::now_ms(), Horizon::EMPTY);
+        let grace_period_ms = self.grace_period.as_millis() as u64;
+        confirmed.retain(|candidate| {
+            let Some(version_ms) = times.next().flatten() else { return false };
+            let keyspace = candidate.key.keyspace();
+            let needed = Horizon::for_collection(keyspace, version_ms, now_ms, grace_period_ms);
+            if needed.is_none() && is_in_future(version_ms, now_ms) {
+                *self.blocked.entry((self.node.uid, FUTURE_VERSIONS)).or_default() += 1;
+            }
+            horizon = horizon.merge(needed.unwrap_or(Horizon::EMPTY));
+            needed.is_some()
+        });
+        Ok((confirmed, Some(horizon)))
+    }
+
     /// Instructs every primary replica to remove the confirmed tombstones.
     async fn remove_tombstones(
         &mut self,
         confirmed: Vec<TombstoneCandidate>,
     ) -> Result<(), String> {
+        let (confirmed, horizon) = self.select_forgettable(confirmed).await?;
         if confirmed.is_empty() {
             return Ok(());
         }
         let mut absent = None;
-        for (it, statuses) in confirmed.iter().zip(self.query_holders(&confirmed, true).await) {
+        let responses = self.query_holders(&confirmed, Query::Forget(horizon)).await;
+        for (it, statuses) in confirmed.iter().zip(responses) {
             self.grace_tracker.remove(&it.key);
             let is_gone = |uid: &Uid| statuses.get(uid) == Some(&TombstoneStatus::NotReplica);
             self.collected += u64::from(it.nodes.primaries.iter().all(is_gone));
@@ -588,12 +659,12 @@ impl CollectionPass<'_> {
         }
     }
 
-    /// Returns each holder's status for each candidate tombstone. If `remove` is set, the holders
-    /// remove the tombstones first. Holders that do not respond are omitted from the result.
+    /// Returns each holder's status for each candidate tombstone. Holders that do not respond are omitted
+    /// from the result.
     async fn query_holders(
         &self,
         candidates: &[TombstoneCandidate],
-        remove: bool,
+        query: Query,
     ) -> Vec<BTreeMap<Uid, TombstoneStatus>> {
         let (mut tombstones, mut by_holder) = (Vec::new(), BTreeMap::<Uid, Vec<usize>>::new());
         for (at, it) in candidates.iter().enumerate() {
@@ -606,15 +677,19 @@ impl CollectionPass<'_> {
         }
         let mut batches = Vec::new();
         for (uid, indexes) in by_holder {
-            batches.extend(indexes.chunks(BATCH_MAX).map(|batch| (uid, batch.to_vec())));
+            batches.extend(
+                indexes
+                    .chunks(vary_limit("tombstones per query", BATCH_MAX, 2))
+                    .map(|batch| (uid, batch.to_vec())),
+            );
         }
 
         let tombstones = &tombstones;
-        let query = |(uid, indexes): (Uid, Vec<usize>)| async move {
+        let send = |(uid, indexes): (Uid, Vec<usize>)| async move {
             let selected = indexes.iter().map(|at| tombstones[*at].clone()).collect();
-            (uid, indexes, self.query_holder(uid, selected, remove).await)
+            (uid, indexes, self.query_holder(uid, selected, query).await)
         };
-        let mut queries = stream::iter(batches).map(query).buffer_unordered(QUERIES_MAX);
+        let mut queries = stream::iter(batches).map(send).buffer_unordered(QUERIES_MAX);
         let mut responses = vec![BTreeMap::new(); candidates.len()];
         while let Some((uid, indexes, statuses)) = queries.next().await {
             for (at, status) in indexes.into_iter().zip(statuses.unwrap_or_default()) {
@@ -628,12 +703,17 @@ impl CollectionPass<'_> {
         &self,
         uid: Uid,
         tombstones: Vec<Tombstone>,
-        remove: bool,
+        query: Query,
     ) -> Option<Vec<TombstoneStatus>> {
         let (count, bytes) = (tombstones.len(), tombstones.iter().map(|it| it.key.len()).sum());
+        let (remove, collected) = match query {
+            Query::Confirm => (false, None),
+            Query::Forget(horizon) => (true, horizon.map(horizon_to_wire)),
+        };
         let params = ReapCall {
             tombstones,
             remove,
+            collected,
             retire: self.subject == CollectionTarget::Actors,
             horizons: false,
             layout_id: self.cluster.layout.id().to_bytes().to_vec().into(),
@@ -683,6 +763,21 @@ impl CollectionPass<'_> {
         }
         lines
     }
+}
+
+/// Returns the latest time of the versions that a tombstone supersedes, unless the record has changed.
+fn read_superseded_time(
+    store: &Store,
+    key: &Key,
+    digest: Digest,
+) -> Result<Option<u64>, StoreError> {
+    let outline = match store.read_outline_or_full(key)? {
+        Some(EncodedCopy::Outline(encoded)) => Outline::decode(encoded).ok(),
+        Some(EncodedCopy::Full(_)) => store.read(key)?.as_ref().map(Outline::from_object),
+        None => None,
+    };
+    let is_unchanged = store.record_state(key, clock::now_ms())? == RecordState::Tombstone(digest);
+    Ok(outline.filter(|_| is_unchanged).map(|outline| outline.superseded_until_ms()))
 }
 
 fn status_from_wire(status: ReapSay) -> TombstoneStatus {

@@ -6,6 +6,7 @@ mod discard;
 use bytes::Bytes;
 use discard::{Discards, Selection};
 use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::replica::{
     ReplicaTarget, is_layout_error, merge_remote, store_hint_remote, write_to_replicas,
     write_to_replicas_at,
@@ -189,7 +190,7 @@ impl HintedHandoff {
             } else {
                 // As in TCP slow start, the window doubles until the target first falls behind.
                 let increase = if has_backed_off { WINDOW_START * depth } else { window };
-                window = (window + increase).min(WINDOW_MAX * depth);
+                window = (window + increase).min(vary_limit("hint window", WINDOW_MAX, 2) * depth);
             }
         }
         record_delivery_event(node, cluster, target, delivered);

@@ -8,6 +8,7 @@ use super::merkle_tree::MerkleTree;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::Node;
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::proposer;
 use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::paxos::Register;
@@ -164,8 +165,12 @@ async fn scan_for_leases(node: &Arc<Node>, tree: &MerkleTree) {
     loop {
         let this = Arc::clone(node);
         let read = move |store: &Store| {
-            let mut page =
-                store.expired_keys_from(encode_ttl(0), after.as_ref(), u64::MAX, SCAN_PAGE_SIZE)?;
+            let mut page = store.expired_keys_from(
+                encode_ttl(0),
+                after.as_ref(),
+                u64::MAX,
+                vary_limit("lease page", SCAN_PAGE_SIZE, 2),
+            )?;
             let keys = page.iter().filter(|(_, key)| key.keyspace().is_linearizable());
             let updates = Vec::from_iter(keys.filter_map(|(_, key)| {
                 let register = Register::from_object(store.read(key).ok()??);

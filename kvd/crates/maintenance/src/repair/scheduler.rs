@@ -11,8 +11,9 @@ use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use kvd_cluster::membership::consensus;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_cluster::node::{Cluster, Node, data_loss, survey};
 use kvd_core::id::{LayoutId, Uid};
+use kvd_core::membership::data_loss::{Event, Notice, RecoveryId};
 use kvd_core::membership::read_eligibility::Recovery;
 use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
@@ -157,17 +158,17 @@ impl RepairScheduler {
                 continue;
             }
 
-            let revoked_at = self.read_revoked_at();
-            if let Some(revoked_at) = revoked_at {
+            let attempt = self.node.read_eligibility.attempt();
+            if let Some((id, revoked_at)) = attempt {
                 let matched = self.peers_in_sync_since(revoked_at, cluster.layout.id());
                 let lost = cluster.neighbor_peers().filter(|peer| peer.has_lost_data());
                 also_lost.extend(lost.map(|peer| peer.uid));
-                self.advance_recovery(&cluster, revoked_at, &matched, &also_lost).await;
+                self.advance_recovery(&cluster, id, &matched, &also_lost).await;
             } else {
                 also_lost.clear();
             }
 
-            let partners = self.list_partners(&cluster, revoked_at);
+            let partners = self.list_partners(&cluster, attempt.map(|(_, since)| since));
             for peer in partners.iter().filter_map(|uid| cluster.peers.get(uid)) {
                 // The layout may have changed during the previous round.
                 let Ok(cluster) = self.node.cluster() else { break };
@@ -178,8 +179,7 @@ impl RepairScheduler {
 
     /// Returns the time at which this node lost data, unless it has recovered.
     fn read_revoked_at(&self) -> Option<Instant> {
-        let eligibility = &self.node.read_eligibility;
-        (!eligibility.is_eligible()).then(|| eligibility.revoked_at())
+        self.node.read_eligibility.attempt().map(|(_, since)| since)
     }
 
     /// Returns the peers to compare with, in order.
@@ -259,12 +259,11 @@ impl RepairScheduler {
         })
     }
 
-    /// Makes this node count toward the read quorums of the partitions that it has recovered since
-    /// it lost data at `revoked_at`.
+    /// Makes this node count toward the read quorums of the partitions that it has recovered.
     async fn advance_recovery(
         &self,
         cluster: &Cluster,
-        revoked_at: Instant,
+        id: RecoveryId,
         matched: &BTreeSet<Uid>,
         also_lost: &BTreeSet<Uid>,
     ) {
@@ -282,26 +281,18 @@ impl RepairScheduler {
             Recovery::clone(&before).advance(&cluster.history, node.uid, matched, also_lost)
         });
         let has_advanced = recovery.awaited.is_empty() || recovery.recovered != before.recovered;
-        if has_advanced
-            && (self.horizon.advance().await.is_err()
-                || consensus::record_data_loss(node).await.is_err())
-        {
+        if !has_advanced && recovery == *before {
+            return;
+        }
+        if has_advanced && consensus::record_data_loss(node).await.is_err() {
             return;
         }
 
-        // A recovered partition serves reads and transfers immediately, so the warning comes first.
-        let mark_unrecovered = || node.store.damage().mark_missing_keys_unrecovered();
-        if recovery.may_lack_writes
-            && let Err(error) = blocking::run_in_place(mark_unrecovered)
-        {
-            tracing::error!(%error, "failed to record that keys may be missing; the next round retries");
-            return;
-        }
-
-        if recovery.awaited.is_empty() {
-            restore_read_eligibility(node, cluster, revoked_at, matched).await;
-        } else {
-            node.read_eligibility.record_progress(revoked_at, recovery);
+        let reason = "the node lost data, and too few intact replicas were available";
+        match data_loss::submit(node, Event::Synchronized(id, recovery), reason).await {
+            Ok(Some(Notice::Recovered)) => report_recovery(node, cluster, matched),
+            Ok(_) => {}
+            Err(why) => tracing::error!(why, "failed to record the progress of the recovery"),
         }
     }
 
@@ -332,7 +323,10 @@ impl RepairScheduler {
         };
         let mut round = AntiEntropyRound::new(node, &self.tree, cluster, peer, Some(&on_repaired));
         round.horizon = (!slack.is_zero()).then(|| began - slack);
-        let outcome = round.compare_and_repair().await;
+        let mut outcome = round.compare_and_repair().await;
+        if outcome.is_ok() && !node.read_eligibility.is_eligible() {
+            outcome = self.horizon.inherit_from(peer).await;
+        }
 
         let is_clean = outcome.is_ok() && round.unrepaired == 0;
         let is_recovery_aborted = outcome.is_err() && !node.read_eligibility.is_eligible();
@@ -487,44 +481,16 @@ impl RepairScheduler {
     }
 }
 
-/// Makes this node count toward read quorums again after it has caught up. `revoked_at` is the time
-/// at which the node was excluded from read quorums. `matched` lists the peers that it caught up
-/// with.
-async fn restore_read_eligibility(
-    node: &Arc<Node>,
-    cluster: &Cluster,
-    revoked_at: Instant,
-    matched: &BTreeSet<Uid>,
-) {
-    let this = Arc::clone(node);
-    let persisted = blocking::spawn(move || {
-        let mut directory = this.identity.lock_directory();
-        // Stay excluded if the node has lost data again in the meantime.
-        if this.read_eligibility.revoked_at() != revoked_at {
-            return Ok(false);
-        }
-        this.store.damage().finish_recovery().map_err(|error| error.to_string())?;
-        directory.clear_data_loss(this.store.damage()).map_err(|error| error.to_string())?;
-        this.read_eligibility.restore();
-        Ok::<_, String>(true)
-    });
-    match persisted.await {
-        Ok(Ok(true)) if node.store.damage().is_unrecovered() => {
-            let text = "this node counts toward read quorums again, but keys may be missing, because too few \
-                        intact replicas were available";
-            node.events.add(Level::Degraded, text.into());
-        }
-        Ok(Ok(true)) => {
-            let with = cluster.names_of(matched).join(", ");
-            let (level, text) =
-                blocking::run_in_place(|| super::lost_keys::describe_recovery(node, &with));
-            node.events.add(level, text);
-        }
-        Ok(Ok(false)) | Err(_) => {} // the next round checks again, or the node is stopping
-        Ok(Err(error)) => {
-            tracing::error!(%error, "failed to clear the data-loss flag after catching up")
-        }
+/// Logs the end of a recovery from the peers in `matched`.
+fn report_recovery(node: &Arc<Node>, cluster: &Cluster, matched: &BTreeSet<Uid>) {
+    if node.store.damage().is_unrecovered() {
+        let text = "this node counts toward read quorums again, but keys may be missing, because too few \
+                    intact replicas were available";
+        return node.events.add(Level::Degraded, text.into());
     }
+    let with = cluster.names_of(matched).join(", ");
+    let (level, text) = blocking::run_in_place(|| super::lost_keys::describe_recovery(node, &with));
+    node.events.add(level, text);
 }
 
 #[cfg(test)]

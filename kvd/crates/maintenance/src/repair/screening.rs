@@ -1,20 +1,24 @@
 //! Screens the records and hints of a node that lost data, and quarantines the values that may have
 //! been deleted. This module performs the I/O for [`kvd_core::repair::screening`].
 
-use super::horizon::CollectionHorizon;
+use super::horizon::{CollectionHorizon, query_stats};
 use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use kvd_cluster::membership::witness;
-use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::node::{Cluster, Node, data_loss};
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::replica::ReplicaTarget;
 use kvd_cluster::replica::corrupt::read_with_repair;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::data_loss::Event;
 use kvd_core::membership::read_eligibility::Recovery;
 use kvd_core::placement::partners::DEAD_AFTER_MS;
 use kvd_core::repair::merkle::Digest;
-use kvd_core::repair::screening::{Reference, ReplicaState, cap_horizon_ms, choose_reference};
+use kvd_core::repair::screening::{
+    Horizon, Reference, ReplicaState, SuspectTimes, choose_references,
+};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::Actor;
 use kvd_runtime::backoff;
@@ -22,7 +26,7 @@ use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{Completion, Store, StoreError, record};
 use proto::token::Token;
-use proto::v1::{Level, StatsCall, answer, call};
+use proto::v1::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
@@ -55,9 +59,8 @@ pub struct StaleCopy {
     pub key: Key,
     /// The whole copy.
     pub object: Object,
-    stale: BTreeSet<Actor>,
-    /// The horizon by which the stale versions were written.
-    horizon_ms: u64,
+    /// The actors with stale versions, each with the times by which those were found.
+    stale: Vec<(Actor, SuspectTimes)>,
 }
 
 /// The part of the store that holds a copy.
@@ -90,12 +93,13 @@ impl Screener {
             node.status.set_quarantine_bytes(bytes);
             node.latest_loss.correct_time(&node.store);
             let needs_check = bytes > 0 || !node.read_eligibility.is_eligible();
-            let since = tokio::select! {
-                since = node.fence().wait_for_screening() => since,
+            let (id, since) = tokio::select! {
+                screening = node.fence().wait_for_screening() => screening,
                 () = clock::sleep_until_tick(CHECK_INTERVAL), if needs_check => continue,
             };
             // Screening depends on the recorded time of the loss.
-            if witness::retry_unrecorded_loss(node).await {
+            if let Some(report) = node.data_loss.unrecorded_report() {
+                data_loss::report(node, report).await;
                 tokio::time::sleep(backoff::DATA_LOSS_FLAG).await;
                 continue;
             }
@@ -122,12 +126,11 @@ impl Screener {
                 node.events.add(Level::Degraded, message);
             }
             match outcome {
-                Ok(()) => node.fence().end_screening(since),
+                Ok(()) => data_loss::observe(node, &Event::Screened(id)),
                 Err(reason) => {
                     tracing::error!(why = reason, "failed to screen the records; retrying")
                 }
             }
-            node.admission.changed.notify_one();
         }
     }
 
@@ -145,7 +148,11 @@ impl Screener {
         // A replicated write can change the copy, which makes its removal fail.
         while let Some(object) = current {
             // That write has been acknowledged, so its actor is no longer stale.
-            let stale = &copy.stale & &object.find_old_actors(copy.horizon_ms);
+            let is_stale = |(actor, suspect): &&(Actor, SuspectTimes)| {
+                object.find_suspect_actors(|time| suspect.contains(time)).contains(actor)
+            };
+            let stale =
+                BTreeSet::from_iter(copy.stale.iter().filter(is_stale).map(|(actor, _)| *actor));
             if stale.is_empty() {
                 break;
             }
@@ -198,9 +205,6 @@ impl Pass<'_> {
             tokio::time::sleep(backoff::PEER_CALL).await;
         }
         complete(node.store.merge_all(Vec::new())).await?;
-        let this = Arc::clone(node);
-        let cleared = blocking::spawn(move || this.store.damage().clear_new_loss()).await;
-        cleared.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
 
         // Hints are screened twice, because they can be merged into local records, and vice versa.
         self.screen_hints().await?;
@@ -214,7 +218,13 @@ impl Pass<'_> {
             let mut next = Some((Token(0), Bytes::new()));
             while let Some(from) = next {
                 let scan = move |store: &Store| {
-                    store.scan(keyspace, &from, Token(u128::MAX), &[], PAGE_RECORDS)
+                    store.scan(
+                        keyspace,
+                        &from,
+                        Token(u128::MAX),
+                        &[],
+                        vary_limit("screening page", PAGE_RECORDS, 2),
+                    )
                 };
                 let page = self.screener.read(scan).await?;
                 let to_copy = |(key, object)| Some((Key::new(keyspace, key).ok()?, object));
@@ -239,8 +249,13 @@ impl Pass<'_> {
         for target in self.screener.read(Store::hint_targets).await? {
             let mut after = None;
             loop {
-                let list =
-                    move |store: &Store| store.list_hints(target, after.as_ref(), PAGE_RECORDS);
+                let list = move |store: &Store| {
+                    store.list_hints(
+                        target,
+                        after.as_ref(),
+                        vary_limit("screening page", PAGE_RECORDS, 2),
+                    )
+                };
                 let copies = self.screener.read(list).await?;
                 let Some((last, _)) = copies.last() else { break };
                 after = Some(last.clone());
@@ -273,7 +288,7 @@ impl Pass<'_> {
             tokio::time::sleep(backoff::PEER_CALL).await;
         };
         if matches!(origin, Origin::Records) && !stale.is_empty() {
-            witness::restart_recovery(&screener.node).await?;
+            data_loss::submit(&screener.node, Event::StaleRecordsFound, "").await?;
         }
         let removals =
             Vec::from_iter(stale.into_iter().map(|it| screener.remove_stale(origin, it)));
@@ -289,29 +304,36 @@ impl Pass<'_> {
         let cluster = node.cluster().map_err(|failure| failure.what)?;
         let mut comparisons = Vec::new();
         for (key, object) in copies {
-            let Some((reference, under)) = self.find_reference(&cluster, key).await else {
+            let Some((references, under)) = self.find_references(&cluster, key).await else {
                 continue;
             };
-            let is_old = |at_ms| !object.find_old_actors(at_ms).is_empty();
-            match reference {
-                Reference::Replica { uid, horizon_ms } if is_old(horizon_ms) => {
-                    let theirs = read_reference(node, &cluster, uid, key, under);
-                    comparisons.push(async move {
-                        let stale = object.find_stale_actors(&theirs.await?, horizon_ms);
-                        Ok::<_, String>(StaleCopy {
-                            key: key.clone(),
-                            object: object.clone(),
-                            stale,
-                            horizon_ms,
-                        })
-                    });
+            let mut reads = Vec::new();
+            for reference in references {
+                let (uid, horizon) = match reference {
+                    Reference::Replica { uid, horizon } => (uid, horizon),
+                    Reference::WaitFor(uid) => (uid, Horizon::UNKNOWN),
+                };
+                let suspect = self.find_suspect_times(key, uid, horizon);
+                if object.find_suspect_actors(|time| suspect.contains(time)).is_empty() {
+                    continue;
                 }
-                Reference::WaitFor(uid) if is_old(self.find_highest_horizon_ms()) => {
+                if let Reference::WaitFor(_) = reference {
                     let name = cluster.name_of(uid);
                     return Err(format!("{name} is unreachable; start it, or remove it as dead"));
                 }
-                _ => {}
+                let theirs = read_reference(node, &cluster, uid, key, under);
+                reads.push(async move {
+                    let actors =
+                        object.find_stale_actors(&theirs.await?, |time| suspect.contains(time));
+                    Ok::<_, String>(Vec::from_iter(
+                        actors.into_iter().map(|actor| (actor, suspect.clone())),
+                    ))
+                });
             }
+            comparisons.push(async move {
+                let stale = try_join_all(reads).await?.concat();
+                Ok::<_, String>(StaleCopy { key: key.clone(), object: object.clone(), stale })
+            });
         }
         let mut stale: Vec<StaleCopy> =
             stream::iter(comparisons).buffer_unordered(PAGE_RECORDS).try_collect().await?;
@@ -327,13 +349,13 @@ impl Pass<'_> {
         Ok(stale)
     }
 
-    /// Returns the reference for a key and the layout to read it under, or `None` if the key's
+    /// Returns the references for a key and the layout to read it under, or `None` if the key's
     /// keyspace has been dropped.
-    async fn find_reference(
+    async fn find_references(
         &mut self,
         cluster: &Cluster,
         key: &Key,
-    ) -> Option<(Reference, LayoutId)> {
+    ) -> Option<(Vec<Reference>, LayoutId)> {
         cluster.layout.keyspace_by_id(key.keyspace())?;
         let configs = cluster.history.configs(key.keyspace(), key.token());
         let config = configs.iter().rfind(|config| config.is_readable)?;
@@ -353,38 +375,24 @@ impl Pass<'_> {
                 replicas.push((uid, self.replicas[&uid]));
             }
         }
-        let mut reference = choose_reference(&replicas, self.screener.horizon.grace_period_ms);
-        if let Reference::Replica { uid, horizon_ms } = &mut reference {
-            *horizon_ms = self.cap_horizon_ms(*uid, *horizon_ms);
-        }
-        Some((reference, config.origin))
+        Some((choose_references(&replicas, clock::now_ms()), config.origin))
     }
 
-    /// Caps the horizon of the replica `uid` by the time of this node's loss. A node that has just
-    /// started may have a slow clock, which would exempt deleted values, so the later clock counts.
-    fn cap_horizon_ms(&self, uid: Uid, horizon_ms: u64) -> u64 {
-        let ahead_ms = self.clocks_ahead_ms.get(&uid).copied().unwrap_or(0);
-        let loss_ms = self.screener.node.latest_loss.time_ms(clock::now_ms() + ahead_ms);
-        cap_horizon_ms(horizon_ms, loss_ms, self.screener.horizon.grace_period_ms)
-    }
-
-    /// Returns an upper bound on the capped horizon of a replica that has not responded.
-    fn find_highest_horizon_ms(&self) -> u64 {
-        let Screener { node, horizon, .. } = self.screener;
-        let loss_ms = node.latest_loss.time_ms(clock::now_ms());
-        cap_horizon_ms(horizon.latest_possible_ms(), loss_ms, horizon.grace_period_ms)
+    /// Returns the suspect times if `uid` is the reference. A node that has just started may have a slow
+    /// clock, which would exempt deleted values, so the later clock counts.
+    fn find_suspect_times(&self, key: &Key, uid: Uid, horizon: Horizon) -> SuspectTimes {
+        let now_ms = clock::now_ms() + self.clocks_ahead_ms.get(&uid).copied().unwrap_or(0);
+        let loss_ms = self.screener.node.latest_loss.time_ms(now_ms);
+        horizon.find_suspect_times(key.keyspace(), loss_ms, now_ms)
     }
 
     async fn query_state(&mut self, cluster: &Cluster, uid: Uid) -> Option<ReplicaState> {
         let peer = cluster.peers.get(&uid)?;
-        let answer = peer.call(call::Body::Stats(StatsCall {}), 0, clock::now() + CALL_TIMEOUT);
-        let Ok(answer::Body::Stats(beat)) = answer.await else { return None };
+        let beat = query_stats(peer).await.ok()?;
         self.clocks_ahead_ms.insert(uid, beat.now_ms.saturating_sub(clock::now_ms()));
         let stats = beat.stats?;
-        let horizon_ms = stats
-            .collection_horizon_ms
-            .unwrap_or_else(|| self.screener.horizon.latest_possible_ms());
-        let intact = ReplicaState::Intact { horizon_ms, is_local: peer.remote_region.is_none() };
+        let horizon = self.screener.horizon.read_reported(&stats);
+        let intact = ReplicaState::Intact { horizon, is_local: peer.remote_region.is_none() };
         Some(if stats.lost_data { ReplicaState::LostData } else { intact })
     }
 }

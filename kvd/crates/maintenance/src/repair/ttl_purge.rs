@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::observed::vary_limit;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::layout::Keyspace;
@@ -177,8 +178,13 @@ impl PurgeRound<'_> {
             if self.node.admission.is_stopping() {
                 return Ok(());
             }
-            let read =
-                move |store: &Store| store.expired_keys(after.as_ref(), through_ms, KEYS_MAX);
+            let read = move |store: &Store| {
+                store.expired_keys(
+                    after.as_ref(),
+                    through_ms,
+                    vary_limit("expiry page", KEYS_MAX, 2),
+                )
+            };
             let page = self.tree.run_blocking_read(read).await?;
             let Some(last) = page.last().cloned() else { return Ok(()) };
             after = Some(last);

@@ -19,12 +19,14 @@ use crate::scan_chunk::ScanDetail;
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
-use kvd_core::version::hlc::HybridClock;
+use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_core::version::object::{
     AppliedWrite, DotSource, Object, RecentIncrements, WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::Actor;
+use kvd_runtime::clock;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The name of the node metadata entry that stores the upper bound on this node's dot counters.
 pub(super) const CLOCK_CEILING_ENTRY: &str = "clock_ceiling";
@@ -133,6 +135,12 @@ impl Applier {
             Job::SetOverflow { target, overflowed } => {
                 set_overflow(store, batch, target, overflowed)
             }
+            Job::RewindClock { incarnation } => {
+                let ceiling = Counter::at_ms(clock::now_ms());
+                *store.rules.incarnation.write() = incarnation;
+                self.clock = HybridClock::resume(ceiling);
+                self.store_clock_ceiling(store, ceiling);
+            }
             Job::PutNodeMetadata { name, value } => batch.put_node_metadata(&name, value.into()),
             Job::Relocate { relocations } => {
                 for relocation in relocations {
@@ -222,10 +230,15 @@ impl Applier {
         };
 
         if let Some(ceiling) = done.ceiling {
-            let ceiling = Bytes::copy_from_slice(&ceiling.0.to_be_bytes());
-            self.batch.put_node_metadata(CLOCK_CEILING_ENTRY, ceiling);
+            self.store_clock_ceiling(store, ceiling);
         }
         Ok(done)
+    }
+
+    fn store_clock_ceiling(&mut self, store: &StoreInner, ceiling: Counter) {
+        store.progress.clock_ceiling.store(ceiling.0, Ordering::Relaxed);
+        let entry = Bytes::copy_from_slice(&ceiling.0.to_be_bytes());
+        self.batch.put_node_metadata(CLOCK_CEILING_ENTRY, entry);
     }
 }
 

@@ -7,7 +7,7 @@ use crate::error::StoreError;
 use crate::record::{self, ValuePointer};
 use crate::wal::Namespace;
 use bytes::Bytes;
-use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::id::{Incarnation, KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::{AcceptorRequest, BallotRejected, LostRegister, Register};
 use kvd_core::repair::merkle::Digest;
@@ -199,6 +199,10 @@ pub(super) enum Job {
         target: Uid,
         overflowed: bool,
     },
+    /// Restarts the hybrid logical clock from the current time, under a new incarnation.
+    RewindClock {
+        incarnation: Incarnation,
+    },
     PutNodeMetadata {
         name: String,
         value: Vec<u8>,
@@ -237,6 +241,7 @@ impl Job {
             Self::Remove { records, .. } => removed = records,
             Self::RaiseBallotFloor { .. }
             | Self::SetOverflow { .. }
+            | Self::RewindClock { .. }
             | Self::PutNodeMetadata { .. }
             | Self::Relocate { .. }
             | Self::CountHints { .. }
@@ -265,6 +270,7 @@ impl Job {
             | Self::Retire { .. }
             | Self::DropHint { .. }
             | Self::SetOverflow { .. }
+            | Self::RewindClock { .. }
             | Self::PutNodeMetadata { .. }
             | Self::Relocate { .. }
             | Self::ExposeCorruption { .. }

@@ -28,6 +28,7 @@ use crate::wal::{self, Corruption, Entry, Log, LogState, ReplayReport, SparePool
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvd_core::id::Uid;
+use kvd_core::membership::data_loss::Damage;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, RwLock};
@@ -146,9 +147,6 @@ impl Store {
         let io_error = |error: io::Error| OpenError::Io(disk.location(), error.to_string());
         shards::rebuild::recover_interrupted_installs(&*disk).map_err(io_error)?;
         let damage = DamageLog::open(Arc::clone(&disk)).map_err(io_error)?;
-        if damage.has_new_loss() && directory.has_lost_data() {
-            directory.admit_data_loss(&damage);
-        }
         let is_ours = |name: &String| shards::is_shard_file(name) || wal::is_segment_file(name);
         if !directory.is_new() && !disk.list().map_err(io_error)?.iter().any(is_ours) {
             directory.mark_wiped(&damage)?;
@@ -215,9 +213,7 @@ impl Store {
         if let Some(corruption) = replayed.corruptions.first() {
             let (damage, name) = (shards.damage(), &corruption.segment);
             let reason = format!("the WAL is corrupt: {name} is damaged or missing");
-            damage.mark_new_loss().map_err(io_error)?;
-            directory.record_missing_keys(damage, &reason)?;
-            damage.require_confirmation(&reason).map_err(io_error)?;
+            directory.record_damage(damage, Damage::UnreadableKeys, &reason)?;
             let retain = || retain_segments(&*disk, damage, &replayed, options.segment_bytes);
             reserve.retry_if_full(retain).map_err(io_error)?;
         }
@@ -240,7 +236,8 @@ impl Store {
         let missing =
             register_live_segments(&shards, &mut log, &segments).map_err(database_error)?;
         if !missing.is_empty() {
-            directory.record_lost_values(shards.damage(), "a WAL segment is missing")?;
+            let reason = "a WAL segment is missing";
+            directory.record_damage(shards.damage(), Damage::UnreadableValues, reason)?;
             mark_lost_records(&shards, &missing, applied).map_err(database_error)?;
         }
         let log_bytes = log.closed_segments().len() as u64 * options.segment_bytes;
@@ -306,6 +303,7 @@ impl Store {
             progress: WriteProgress {
                 log_position: AtomicU64::new(log.recovered_position()),
                 published_writes: AtomicU64::new(0),
+                clock_ceiling: AtomicU64::new(ceiling.0),
                 keys: keys.map(AtomicU64::new),
                 is_replay_counted: AtomicBool::new(frozen.is_none()),
             },

@@ -6,6 +6,7 @@ use crate::identity::{BASE_LEVEL, DataDirectory, DirectoryError, RUN_FILES_LEVEL
 use crate::shards::rebuild::{self, Loss};
 use crate::shards::{SHARDS, ShardError, ShardFiles, shard_file_name};
 use kvd_core::id::Uid;
+use kvd_core::membership::data_loss::Damage;
 use kvd_core::membership::feature::Level;
 use std::io;
 use std::sync::Arc;
@@ -63,7 +64,7 @@ fn rebuild_shard(
         return Err(refuse(format!(
             "it has already been rebuilt {REBUILDS_MAX} times, so the disk or the memory may be \
              failing; no data was discarded; replace the node; to retry instead, move any \
-             {STORE_DIR}/damaged-* files elsewhere and run: kvd salvage --data-dir {path}"
+             {STORE_DIR}/damaged-*-* files elsewhere and run: kvd salvage --data-dir {path}"
         )));
     }
 
@@ -78,16 +79,12 @@ fn rebuild_shard(
 
     // The rebuilt file looks intact, so the loss must be durable before that file is in place.
     if loss != Loss::Nothing {
-        damage.mark_new_loss()?;
         directory.discard_stop_mark();
     }
     match loss {
         Loss::Nothing => {}
-        Loss::Contents => directory.record_lost_values(damage, &reason)?,
-        Loss::Keys => {
-            directory.record_missing_keys(damage, &reason)?;
-            damage.require_confirmation(&reason)?;
-        }
+        Loss::Contents => directory.record_damage(damage, Damage::UnreadableValues, &reason)?,
+        Loss::Keys => directory.record_damage(damage, Damage::UnreadableKeys, &reason)?,
     }
     rebuild::install(files, index, loss)?;
     tracing::warn!(file = name, lost = ?loss, "rebuilt a damaged database file");

@@ -131,6 +131,8 @@ pub(super) struct WriteProgress {
     pub(super) log_position: AtomicU64,
     /// The number of writes that have become visible since the store was opened.
     pub(super) published_writes: AtomicU64,
+    /// The upper bound on the counters of this node's dots.
+    pub(super) clock_ceiling: AtomicU64,
     /// The number of records in each database shard, including records that are still in the
     /// memtables.
     pub(super) keys: [AtomicU64; SHARDS],

@@ -25,6 +25,7 @@ use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Level;
 use kvd_core::repair::merkle::Digest;
+use kvd_core::version::hlc::Counter;
 use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
 use kvd_runtime::panics::enter_fail_stop;
@@ -280,6 +281,17 @@ impl Store {
     /// Sets the node incarnation to use in the dots (version IDs) of subsequent writes.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         *self.inner.rules.incarnation.write() = incarnation;
+    }
+
+    /// Returns the upper bound on the counters of this node's dots.
+    pub fn clock_ceiling(&self) -> Counter {
+        Counter(self.inner.progress.clock_ceiling.load(Ordering::Relaxed))
+    }
+
+    /// Dates subsequent writes from the current time again. They use `incarnation`, which must be new,
+    /// because the counters of an actor must never decrease.
+    pub fn rewind_clock(&self, incarnation: Incarnation) -> Completion<()> {
+        self.inner.submit(Job::RewindClock { incarnation }, 0)
     }
 
     /// Lets the store use the file formats of a protocol level. The level must already have been

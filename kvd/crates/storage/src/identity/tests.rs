@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::disk::RealDisk;
+use kvd_core::membership::data_loss::Marker;
 use std::sync::Arc;
 
 fn open_damage_log(path: &Path) -> Arc<DamageLog> {
@@ -46,7 +47,7 @@ fn older_boot_id_in_the_database_is_detected_as_data_loss() {
         directory.finish_boot(next).unwrap();
         drop(directory);
         assert!(open().has_lost_data(), "the flag must persist until it is cleared");
-        open().clear_data_loss(&damage).unwrap();
+        open().apply(&damage, Write::ClearFlag, "").unwrap();
         open().finish_boot(boot_id).unwrap();
     }
 }
@@ -114,8 +115,10 @@ fn later_start_seen_by_peers_forces_a_new_incarnation() {
     drop(before);
     let mut older = simulate_start(dir.path(), Some(7));
     let announced = older.start();
-    let begun = older.handle_later_start(&open_damage_log(dir.path()), 9).unwrap();
-    assert_eq!((older.start().count, older.incarnation()), (10, begun));
+    older.abandon_previous_incarnation();
+    older.apply(&open_damage_log(dir.path()), Write::StartCount(10), "").unwrap();
+    let begun = older.incarnation();
+    assert_eq!((older.start().count, older.start().incarnation), (10, begun));
     assert_ne!(begun, announced.incarnation);
     assert_eq!(older.resume_incarnation(), None);
     older.record_clean_shutdown(8).unwrap();
@@ -129,62 +132,47 @@ fn later_start_seen_by_peers_forces_a_new_incarnation() {
 
 #[test]
 fn loss_is_known_only_if_all_its_causes_are() {
-    let (known, unknown) = (LossScope::KnownKeys, LossScope::UnknownKeys);
+    let (known, unknown) = (Damage::UnreadableValues, Damage::ReplacedFiles);
     for causes in [[known, known], [known, unknown], [unknown, known], [unknown, unknown]] {
         let dir = tempfile::tempdir().unwrap();
         for cause in causes {
             let mut directory = simulate_start(dir.path(), None);
-            let damage = open_damage_log(dir.path());
-            match cause {
-                LossScope::KnownKeys => directory.record_lost_values(&damage, "test"),
-                LossScope::UnknownKeys => directory.record_missing_keys(&damage, "test"),
-            }
-            .unwrap();
-            assert_eq!(directory.start().knows_loss, cause == unknown);
+            directory.record_damage(&open_damage_log(dir.path()), cause, "test").unwrap();
         }
-
-        let damage = open_damage_log(dir.path());
-        damage.mark_missing_keys_unrecovered().unwrap();
-        assert_eq!(damage.is_unrecovered(), causes.contains(&unknown), "{causes:?}");
+        let is_known = open_damage_log(dir.path()).is_set(Marker::KnownKeys);
+        assert_eq!(is_known, !causes.contains(&unknown), "{causes:?}");
     }
 }
 
 #[test]
-fn keys_of_a_loss_remain_known_until_the_flag_is_cleared() {
+fn flag_is_unchanged_after_a_failed_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut directory = simulate_start(dir.path(), None);
     let damage = open_damage_log(dir.path());
-    directory.record_lost_values(&damage, "test").unwrap();
     let obstacle = dir.path().join("identity.toml.new");
-    fs::create_dir(&obstacle).unwrap();
+    for (write, is_set) in [(Write::SetFlag, true), (Write::ClearFlag, false)] {
+        fs::create_dir(&obstacle).unwrap();
+        assert!(directory.apply(&damage, write, "").is_err());
+        assert_ne!(directory.has_lost_data(), is_set);
 
-    damage.finish_recovery().unwrap();
-    assert!(directory.clear_data_loss(&damage).is_err());
-    assert!(directory.has_lost_data() && damage.has_known_keys_loss());
-
-    fs::remove_dir(&obstacle).unwrap();
-    directory.clear_data_loss(&damage).unwrap();
-    assert!(!directory.has_lost_data() && !damage.has_known_keys_loss());
+        fs::remove_dir(&obstacle).unwrap();
+        directory.apply(&damage, write, "").unwrap();
+        drop(directory);
+        directory = DataDirectory::open(dir.path()).unwrap();
+        assert_eq!(directory.has_lost_data(), is_set);
+    }
 }
 
 #[test]
-fn rollback_is_recorded_again_after_a_failed_write() {
+fn replaced_incarnation_is_the_one_that_is_resumed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut directory = simulate_start(dir.path(), None);
-    let damage = open_damage_log(dir.path());
-    let obstacle = dir.path().join("identity.toml.new");
-    fs::create_dir(&obstacle).unwrap();
-
-    let announced = directory.start();
-    assert!(directory.handle_later_log_position(&damage).is_err());
-    assert!(directory.handle_later_start(&damage, 9).is_err());
-    assert_eq!(directory.start(), announced, "peers must keep reporting the rollback");
-
-    fs::remove_dir(&obstacle).unwrap();
-    assert!(directory.handle_later_log_position(&damage).unwrap());
-    assert!(directory.start().knows_loss);
+    simulate_start(dir.path(), None).record_clean_shutdown(7).unwrap();
+    let mut directory = simulate_start(dir.path(), Some(7));
+    let (announced, replaced) = (directory.start(), directory.replace_incarnation());
+    assert_eq!((directory.start(), directory.resume_incarnation()), (announced, None));
+    directory.record_clean_shutdown(8).unwrap();
     drop(directory);
-    assert!(DataDirectory::open(dir.path()).unwrap().has_lost_data());
+    assert_eq!(simulate_start(dir.path(), Some(8)).resume_incarnation(), Some(replaced));
 }
 
 /// Checks compatibility against the sample files in `kvd/tests/formats`, which must never

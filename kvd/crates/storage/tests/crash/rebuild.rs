@@ -3,6 +3,7 @@
 use crate::completions::wait_for_result;
 use crate::node::{Node, make_key};
 use crate::read_seed_from_env;
+use kvd_core::membership::data_loss::Marker;
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_core::value::Value;
 use kvd_storage::disk::Disk;
@@ -172,7 +173,7 @@ fn rebuild_records_the_loss_and_keeps_the_readable_records() {
         assert!(wrong < KEYS as usize / 3, "the other shards lost records too");
         if wrong > 0 {
             losses += 1;
-            assert!(directory.has_lost_data() && store.damage().unconfirmed_loss().is_some());
+            assert!(directory.has_lost_data() && store.damage().is_set(Marker::Unconfirmed));
             let retained =
                 list_files(&node, "damaged-").into_iter().find(|kept| kept.ends_with(&name));
             assert_eq!(

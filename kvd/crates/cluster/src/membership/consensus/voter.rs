@@ -81,7 +81,7 @@ pub(super) async fn lock(node: &Node) -> Result<MutexGuard<'_, Voter>, Failure> 
         voter.state =
             VoterState { has_lost_votes: voter.state.has_lost_votes, ..VoterState::default() };
     }
-    let loss = (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
+    let loss = node.read_eligibility.attempt().map(|(_, since)| since);
     if loss > voter.recorded_loss {
         voter.state.has_lost_votes = true;
         persist(node, &voter).await?;

@@ -84,6 +84,18 @@ impl Object {
         Some(hasher.finish128().as_u128())
     }
 
+    /// Returns an upper bound on the times of the versions that the pending retirement forgets.
+    pub fn marked_until_ms(&self) -> u64 {
+        let Some(marked) = self.marked_entries() else { return 0 };
+        let upto = marked.upto().iter().map(|(&actor, &counter)| Dot { actor, counter });
+        // The entries that stand for receipts contain no time.
+        let has_shard =
+            |actor| self.metadata.counter().is_some_and(|it| it.shards.contains_key(actor));
+        let versions =
+            marked.dots().iter().filter(|dot| self.clock.covers(**dot) || has_shard(&dot.actor));
+        upto.chain(versions.copied()).map(|dot| dot.counter.ms()).max().unwrap_or(0)
+    }
+
     /// Completes the pending actor retirement. `digest` is the retirement digest that all members
     /// confirmed. Returns `false` if the object has changed since the confirmation.
     pub fn complete_retirement(&mut self, digest: u128) -> bool {

@@ -1,31 +1,57 @@
 //! Finds and removes the versions in a restored copy that may have been deleted since the copy was
 //! taken. See [`crate::repair::screening`].
 
-use super::Object;
 use super::metadata::Retirement;
+use super::{Object, Outline};
+use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::BTreeSet;
 
+/// The times of a version, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct VersionTime {
+    /// The time by which a tombstone supersedes the version: its rank, or otherwise its counter.
+    pub order_ms: u64,
+    /// The time of the version's counter.
+    pub written_ms: u64,
+}
+
+impl Outline {
+    /// Returns an upper bound on the times of the versions that this object supersedes.
+    pub fn superseded_until_ms(&self) -> u64 {
+        self.ranked_write().map_or(self.clock().max_counter(), |(rank, _)| Counter(rank.0)).ms()
+    }
+}
+
 impl Object {
-    /// Returns the actors whose values or counter shards in this copy were all written by
-    /// `horizon_ms`, and would be added to `reference` by a merge. The reference has either missed
-    /// those versions, or deleted them and then discarded the record of the deletion.
-    pub fn find_stale_actors(&self, reference: &Self, horizon_ms: u64) -> BTreeSet<Actor> {
+    /// Returns the actors whose versions in this copy all have a time for which `is_suspect` holds, and
+    /// whose values or counter shards would be added to `reference` by a merge. The reference has either
+    /// missed those versions, or deleted them and then discarded the record of the deletion.
+    pub fn find_stale_actors(
+        &self,
+        reference: &Self,
+        is_suspect: impl Fn(VersionTime) -> bool,
+    ) -> BTreeSet<Actor> {
         let mut merged = reference.clone();
         merged.merge(self);
         let mut stale = BTreeSet::from_iter(merged.value_dots().map(|dot| dot.actor));
+        let rank = self.ranked_write().map(|(rank, _)| Counter(rank.0));
+        let time_of = |dot: &Dot| VersionTime {
+            order_ms: rank.unwrap_or(dot.counter).ms(),
+            written_ms: dot.counter.ms(),
+        };
         // An actor is never reused after its key was collected or its entries were retired.
         let written = self.value_dots().chain(self.siblings.keys().copied()); // includes deletes
-        let recent = written.filter(|dot| dot.counter.ms() > horizon_ms);
+        let recent = written.filter(|dot| !is_suspect(time_of(dot)));
         for dot in reference.value_dots().chain(recent) {
             stale.remove(&dot.actor);
         }
         stale
     }
 
-    /// Returns the actors whose versions in this copy were all written by `horizon_ms`.
-    pub fn find_old_actors(&self, horizon_ms: u64) -> BTreeSet<Actor> {
-        self.find_stale_actors(&Self::default(), horizon_ms)
+    /// Returns the actors whose versions in this copy all have a time for which `is_suspect` holds.
+    pub fn find_suspect_actors(&self, is_suspect: impl Fn(VersionTime) -> bool) -> BTreeSet<Actor> {
+        self.find_stale_actors(&Self::default(), is_suspect)
     }
 
     /// Returns this copy without the versions from `actors`, or `None` if no version remains. The
@@ -65,7 +91,6 @@ mod tests {
     use super::*;
     use crate::id::RequestId;
     use crate::value::Value;
-    use crate::version::hlc::Counter;
 
     /// Returns an object with one value for each time. The time also serves as the actor.
     fn written_at(times_ms: &[u64]) -> Object {
@@ -88,7 +113,7 @@ mod tests {
         let ours = written_at(&[1, 2, 3, 20]);
         let mut reference = written_at(&[2, 3, 4]);
         reference.siblings.retain(|dot, _| dot.actor != Actor(3));
-        let stale = ours.find_stale_actors(&reference, 10);
+        let stale = ours.find_stale_actors(&reference, |time| time.order_ms <= 10);
         assert_eq!(stale, [Actor(1)].into());
         assert_eq!(ours.without_actors(&stale), Some(written_at(&[2, 3, 20])));
         assert_eq!(written_at(&[1]).without_actors(&stale), None);
@@ -101,7 +126,7 @@ mod tests {
         let recent = Dot { counter: Counter::at_ms(20), ..*dot };
         let siblings = [(*dot, record.clone()), (recent, Record { value: None, ..record.clone() })];
         let ours = Object::from_parts(Clock::from_dots([*dot, recent]), siblings);
-        assert_eq!(ours.find_old_actors(10), [].into());
+        assert_eq!(ours.find_suspect_actors(|time| time.order_ms <= 10), [].into());
     }
 
     #[test]
@@ -115,7 +140,7 @@ mod tests {
             object
         };
         let ours = with_shards(&[1, 2, 20]);
-        let stale = ours.find_stale_actors(&with_shards(&[2, 3]), 10);
+        let stale = ours.find_stale_actors(&with_shards(&[2, 3]), |time| time.order_ms <= 10);
         assert_eq!(ours.without_actors(&stale), Some(with_shards(&[2, 20])));
     }
 }

@@ -1,7 +1,7 @@
 //! Retires old actors from version vectors. Retirement requires the same confirmation from all
 //! holders as tombstone collection, so it runs in the same pass.
 
-use super::{BATCH_MAX, CollectionPass, Participants, QUERY_TIMEOUT, TombstoneCandidate};
+use super::{BATCH_MAX, CollectionPass, Participants, QUERY_TIMEOUT, Query, TombstoneCandidate};
 use kvd_cluster::replica::write_to_replicas;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
@@ -28,6 +28,16 @@ pub(super) fn read_retirement_status(
     })
 }
 
+/// Returns the latest time of the versions that a retirement forgets, unless it is no longer pending.
+pub(super) fn read_marked_time(
+    store: &Store,
+    key: &Key,
+    digest: Digest,
+) -> Result<Option<u64>, StoreError> {
+    let copy = store.read(key)?.filter(|copy| copy.retirement_digest() == Some(digest.0));
+    Ok(copy.map(|copy| copy.marked_until_ms()))
+}
+
 impl CollectionPass<'_> {
     /// Advances actor retirement for every candidate key for which this node coordinates garbage
     /// collection.
@@ -44,7 +54,8 @@ impl CollectionPass<'_> {
             if marked.is_empty() {
                 continue;
             }
-            for TombstoneCandidate { key, digest, .. } in self.confirm_candidates(marked).await {
+            let confirmed = self.confirm_candidates(marked).await;
+            for TombstoneCandidate { key, digest, .. } in self.advance_horizons(confirmed).await? {
                 self.grace_tracker.remove(&key);
                 let copy = self.advance_retirement(&key, Some(digest)).await;
                 retired += u64::from(copy.is_some_and(|copy| copy.retirement_digest().is_none()));
@@ -55,6 +66,22 @@ impl CollectionPass<'_> {
             self.node.events.add(Level::Ok, format!("retired old actors of {retired} {keys}"));
         }
         Ok(())
+    }
+
+    /// Returns the confirmed retirements that the horizons of all their replicas cover.
+    async fn advance_horizons(
+        &mut self,
+        confirmed: Vec<TombstoneCandidate>,
+    ) -> Result<Vec<TombstoneCandidate>, String> {
+        let (confirmed, horizon) = self.select_forgettable(confirmed).await?;
+        if horizon.is_none() {
+            return Ok(confirmed); // the confirmation has advanced the estimates
+        }
+        let responses = self.query_holders(&confirmed, Query::Forget(horizon)).await;
+        let covered = confirmed.into_iter().zip(responses).filter(|(candidate, statuses)| {
+            candidate.nodes.primaries.iter().all(|uid| statuses.contains_key(uid))
+        });
+        Ok(covered.map(|(candidate, _)| candidate).collect())
     }
 
     /// Marks a key's old actors for retirement, unless they are already marked. Returns the

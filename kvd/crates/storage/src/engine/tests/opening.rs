@@ -3,6 +3,7 @@
 use super::{SHARD, copy_store, drop_and_wait, open_store, put, try_open_store};
 use crate::engine::OpenError;
 use crate::identity::{DirectoryError, STORE_DIR};
+use kvd_core::membership::data_loss::Marker;
 use kvd_runtime::clock;
 use std::time::Duration;
 
@@ -67,7 +68,7 @@ fn invalid_shard_file_is_retained_and_counts_as_lost_data() {
     drop_and_wait(directory, store);
     std::fs::write(dir.path().join(SHARD), vec![7; 4096]).unwrap();
     let (directory, store) = open_store(dir.path());
-    assert!(directory.has_lost_data() && store.damage().unconfirmed_loss().is_some());
+    assert!(directory.has_lost_data() && store.damage().is_set(Marker::Unconfirmed));
     let files =
         std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap().map(|file| file.unwrap().path());
     assert!(files.map(|path| std::fs::read(path).unwrap()).any(|bytes| bytes == [7; 4096]));

@@ -7,6 +7,7 @@ use crate::error::StoreError;
 use crate::record::build_stored_key;
 use crate::shards::{shard_file_name, shard_index};
 use crate::wal::Namespace;
+use kvd_core::membership::data_loss::Marker;
 use kvd_core::repair::merkle::Span;
 use redb::{Database, ReadableTable, Table, TableDefinition};
 use std::path::Path;
@@ -57,7 +58,7 @@ fn missing_record_or_damaged_key_is_recorded_as_a_loss() {
         drop_and_wait(directory, store);
 
         let (directory, store) = open_store(dir.path());
-        assert!(directory.has_lost_data() && store.damage().unconfirmed_loss().is_some());
+        assert!(directory.has_lost_data() && store.damage().is_set(Marker::Unconfirmed));
         assert_eq!((verify(&store), store.stats().keys), (Ok(0), 0));
     }
 }
