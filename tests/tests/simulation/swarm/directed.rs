@@ -38,6 +38,8 @@ enum Theme {
     Collection,
     /// A node recovers from a loss in a partitioned cluster, whose other side collects tombstones.
     Recovery,
+    /// A snapshot with deleted values and hints is restored, after a clock error or with other settings.
+    Rollback,
 }
 
 struct Generator {
@@ -48,7 +50,7 @@ struct Generator {
 }
 
 /// The themes are selected round-robin, so that every hundred seeds cover each of them several times.
-const THEMES: [Theme; 13] = [
+const THEMES: [Theme; 14] = [
     Theme::Handover,
     Theme::Transition,
     Theme::StaleCoordinator,
@@ -62,6 +64,7 @@ const THEMES: [Theme; 13] = [
     Theme::StaleCoordinator,
     Theme::Regions,
     Theme::Handover,
+    Theme::Rollback,
 ];
 
 pub(super) fn generate_plan(seed: u64, number: u64) -> Plan {
@@ -86,6 +89,7 @@ pub(super) fn generate_plan(seed: u64, number: u64) -> Plan {
         is_sparse: false,
         marks_out: false,
         gc_after_ms: GC_AFTER_MS,
+        later_gc_after_ms: GC_AFTER_MS,
         disk_latency_ms: rng.pick(&[0, 1, 8, 30]),
     };
     let mut others = Vec::from_iter(ADMIN_NODE + 1..members);
@@ -112,6 +116,7 @@ pub(super) fn generate_plan(seed: u64, number: u64) -> Plan {
         Theme::Requests => generator.disrupt_requests(),
         Theme::Collection => generator.disrupt_collection(),
         Theme::Recovery => generator.partition_recovery(),
+        Theme::Rollback => return generator.restore_deleted_values(),
     }
 
     let mut plan = generator.plan;
@@ -305,6 +310,31 @@ impl Generator {
         self.add_fault(splits_ms - 100, heals_ms, FaultKind::Isolate, &[wiped, partner]);
         let back_ms = heals_ms + self.time(4000);
         self.add_fault(heals_ms - 200, back_ms, FaultKind::Crash, &[partner]);
+    }
+
+    /// A node starts in isolation with a clock that is ahead, and misses writes. Another node is later
+    /// restored to that time, when the keys that were deleted since have been collected.
+    fn restore_deleted_values(mut self) -> Plan {
+        use WorkloadKind::{Counters, OwnedValues, Registers, SharedValues};
+        for kinds in [[SharedValues, OwnedValues], [Registers, Counters]] {
+            let kind = self.rng.pick(&kinds);
+            self.add_workload_in(
+                kind,
+                if kind == Registers { Mode::Linearizable } else { Mode::Strict },
+            );
+        }
+        let [restored, skewed] = [self.others[0], self.others[1]];
+        let (heals_ms, offset_ms) = (self.time(3000), self.rng.pick(&[0, 20_000, 86_400_000]));
+        self.add_fault(300, 600, FaultKind::Crash, &[skewed]);
+        self.add_fault(300, heals_ms, FaultKind::Isolate, &[skewed]);
+        self.add_fault(300, heals_ms, FaultKind::ClockStep { offset_ms }, &[skewed]);
+
+        let snapshot_ms = self.rng.pick(&[heals_ms - 200, heals_ms + 3000]);
+        self.plan.run_ms = snapshot_ms + self.time(4000);
+        let restores_ms = self.plan.run_ms + self.rng.pick(&[3, 8]) * GC_AFTER_MS;
+        self.add_fault(snapshot_ms, restores_ms, FaultKind::RollBack, &[restored]);
+        self.plan.cluster.later_gc_after_ms = self.rng.pick(&[GC_AFTER_MS, 600_000]);
+        self.plan
     }
 
     /// Adds a workload whose checker depends on the order of the writes.

@@ -165,6 +165,7 @@ fn generate_cluster(rng: &mut Rng) -> ClusterPlan {
         gc_after_ms: rng.pick(&[12_000, 20_000, 600_000]),
         marks_out: false,
         disk_latency_ms: rng.pick(&[0, 1, 8]),
+        later_gc_after_ms: rng.pick(&[12_000, 600_000]),
     }
 }
 

@@ -32,6 +32,8 @@ pub(super) struct ClusterPlan {
     /// Whether automatic re-replication is enabled.
     pub marks_out: bool,
     pub gc_after_ms: u64,
+    /// The grace period of the nodes that start after a rollback.
+    pub later_gc_after_ms: u64,
     pub disk_latency_ms: u64,
 }
 

@@ -6,7 +6,7 @@ use super::plan::Plan;
 use super::replicas::{Canaries, KeyLog, check_healed, log_layouts};
 use super::report::{self, now_ms};
 use super::world::{NodeState, State, World};
-use super::{availability, calls, operator, shadow, status, workloads};
+use super::{availability, calls, limits, operator, shadow, status, workloads};
 use crate::simulation::{Simulation, harness::trace};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -95,13 +95,17 @@ pub(super) fn run(plan: Plan) {
 }
 
 fn observe(event: &mut dyn Any) {
-    match event.downcast_mut() {
-        Some(call) => calls::intercept(call),
-        None => shadow::lock().observe(event),
+    if let Some(limit) = event.downcast_mut() {
+        return limits::choose(limit);
+    }
+    shadow::lock().observe(event);
+    if let Some(call) = event.downcast_mut() {
+        calls::intercept(call);
     }
 }
 
 pub(super) fn start_cluster(plan: &Plan) -> Simulation {
+    limits::install(plan.seed);
     kvd::simulation::set_observer(observe);
     let cluster = &plan.cluster;
     let gc_after = format!("{}s", cluster.gc_after_ms / 1000);

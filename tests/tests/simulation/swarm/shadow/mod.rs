@@ -20,12 +20,14 @@ use crate::simulation::harness::machine::DiskAttached;
 use crate::simulation::{index_of_name, name_of};
 use commits::StoredVote;
 use kvd::simulation::{
-    Acknowledgement, Commit, LayoutVote, Node, PaxosVote, Process, Publication, ReadVote, Recovery,
+    Acknowledgement, Commit, LayoutVote, Node, PaxosVote, PeerCall, Process, Publication, ReadVote,
+    Recovery,
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::version::vector::Actor;
 use parking_lot::{Mutex, MutexGuard};
+use proto::v1::call::Body;
 use quorums::Write;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -121,6 +123,20 @@ impl Shadow {
             self.check_paxos_vote(node, vote);
         } else if let Some(vote) = event.downcast_ref::<LayoutVote>() {
             self.check_layout_vote(node, vote);
+        } else if let Some(call) = event.downcast_ref::<PeerCall>() {
+            self.check_fence(node, call);
+        }
+    }
+
+    fn check_fence(&self, node: usize, PeerCall { body, .. }: &PeerCall) {
+        use Body::{Decide, Hint, Merge, MergeMany, Relay};
+        let carries_copy = matches!(body, Decide(_) | Hint(_) | Merge(_) | MergeMany(_) | Relay(_));
+        if carries_copy && !self.daemon(node).fence().is_open() {
+            fail(
+                "closed fence",
+                node,
+                format_args!("sent a copy that it has not screened: {body:?}"),
+            );
         }
     }
 

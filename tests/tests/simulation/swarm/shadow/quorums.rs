@@ -77,6 +77,10 @@ impl Shadow {
 
         let Some(keyspace) = cluster.layout.keyspace_by_id(key.keyspace()) else { return };
         let configs = cluster.history.configs(key.keyspace(), key.token());
+        let is_majority = |config: &ReplicaConfig| 2 * usize::from(*needed) > config.members.len();
+        if key.keyspace().is_linearizable() && !configs.iter().any(is_majority) {
+            fail("quorum size", node, format_args!("decided {key:?} with only {needed} acceptors"));
+        }
         let holders = nodes.filter(|holder| state.has_record(*holder, &version));
         let holders =
             BTreeMap::from_iter(holders.map(|holder| (holder, self.replicas[holder].losses)));
