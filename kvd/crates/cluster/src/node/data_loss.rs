@@ -1,5 +1,5 @@
-//! Drives the state machine in [`kvd_core::membership::data_loss`]. Nothing else changes the fence, read
-//! eligibility or the record of a loss while the node is running.
+//! Drives the state machine in [`kvd_core::membership::data_loss`]. Nothing else changes the fence or
+//! read eligibility.
 
 use super::Node;
 use arc_swap::ArcSwap;
