@@ -538,6 +538,7 @@ fn access_file_is_enforced_and_admin_actions_are_audited() {
         &["quorum", "set", "--r", "1", "--yes"][..],
         &["keyspaces", "create", "mine"],
         &["nodes", "drain", "n2", "--yes"],
+        &["nodes", "acknowledge-loss", "n2", "--yes"],
         &["scrub", "start"],
         &["hints", "pause"],
         &["certs", "reload"],

@@ -106,6 +106,44 @@ fn check_migration_with_crashes(name: &str) {
     });
 }
 
+/// Every release before 0.11.0 recorded an unfinished recovery only with a flag in the identity file.
+/// The flag is set on a node that holds no hints, because screening may quarantine an old hint.
+fn check_migration_during_a_recovery(name: &str, recovering: usize) {
+    with_sample(name, |mut sample, mut cluster| {
+        let identity = cluster.nodes[recovering].data_dir.join("identity.toml");
+        let original = fs::read_to_string(&identity).unwrap();
+        let lines = original.lines().filter(|line| !line.starts_with("lost_data"));
+        let flagged = Vec::from_iter(lines.chain(["lost_data = true"])).join("\n");
+        fs::write(&identity, flagged).unwrap();
+
+        start_all(&mut cluster.nodes);
+        eventually("the node to recover", || {
+            cluster.nodes[recovering].log().contains("read quorums again").then_some(())
+        });
+        check_recovery(&mut sample, &cluster);
+    });
+}
+
+#[test(needs(NETWORK))]
+fn recovery_that_began_at_level_1_is_completed() {
+    check_migration_during_a_recovery("level-1-join", 1);
+}
+
+#[test(needs(NETWORK))]
+fn recovery_that_began_at_level_2_is_completed() {
+    check_migration_during_a_recovery("level-2-stopped", 1);
+}
+
+#[test(needs(NETWORK))]
+fn recovery_that_began_at_level_10_is_completed() {
+    check_migration_during_a_recovery("level-10-marker", 2);
+}
+
+#[test(needs(NETWORK))]
+fn recovery_that_began_at_level_11_is_completed() {
+    check_migration_during_a_recovery("level-11-vote", 1);
+}
+
 /// Kills a starting node in the middle of ever later writes to `file`, until its startup completes.
 /// Then kills it once more.
 fn crash_on_writes(node: &mut Node, shim: &Shim, file: &str) {

@@ -1,9 +1,11 @@
 //! Tests the recovery of nodes that were wiped or restored from a snapshot.
 
+mod horizon;
+
 use crate::simulation::harness::machine::Storage;
 use crate::simulation::{Simulation, make_keyspace};
 use kvd_core::key::Key;
-use proto::v1::{Conflicts, ErrorCode, Mode};
+use proto::v1::{ErrorCode, Mode};
 use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::choose_test_seed;
@@ -304,57 +306,6 @@ fn restored_node_with_a_slow_clock_is_screened() {
     simulation.machines[N2].set_clock_offset(-3_600_000);
     simulation.restart(N2);
     simulation.wait_until_recovered(N2);
-    assert_deleted_everywhere(&simulation, "strict");
-}
-
-/// The times of the collected versions are in the future once the clocks have been corrected.
-#[test]
-fn restored_node_is_screened_after_all_clocks_were_ahead() {
-    let mut simulation = start(3);
-    let mut newest = make_keyspace("newest", Mode::Strict);
-    newest.set_conflicts(Conflicts::Newest);
-    simulation.create_keyspaces([newest]);
-    let set_clocks = |simulation: &mut Simulation, offset_ms| {
-        simulation.machines.iter_mut().for_each(|machine| machine.set_clock_offset(offset_ms));
-        time::sleep(GRACE);
-    };
-    set_clocks(&mut simulation, 86_400_000);
-    let keyspaces = ["strict", "newest", "locks"];
-    for keyspace in keyspaces {
-        simulation.put(N1, keyspace, "deleted", Some(3)).unwrap();
-    }
-    let snapshot = simulation.take_snapshot(N2);
-    keyspaces.iter().for_each(|keyspace| simulation.delete_and_collect(keyspace, "deleted"));
-    set_clocks(&mut simulation, 0);
-
-    simulation.restore(N2, snapshot);
-    simulation.restart(N2);
-    simulation.wait_until_recovered(N2);
-    keyspaces.iter().for_each(|keyspace| assert_deleted_everywhere(&simulation, keyspace));
-    // Collection continues, although the ballots stay in the future.
-    for keyspace in keyspaces {
-        simulation.put(N1, keyspace, "later", Some(3)).unwrap();
-        simulation.delete_and_collect(keyspace, "later");
-    }
-}
-
-/// n3 is wiped after the collection, and is the only intact replica when n2 is restored.
-#[test]
-fn recovered_node_inherits_the_collection_horizon() {
-    let mut simulation = start(3);
-    simulation.put(N1, "strict", "deleted", Some(3)).unwrap();
-    let snapshot = simulation.take_snapshot(N2);
-    simulation.delete_and_collect("strict", "deleted");
-    simulation.set_flag("--gc-after", "1h".into());
-    simulation.wipe(N3);
-    simulation.restart(N3);
-    simulation.wait_until_recovered(N3);
-    time::sleep(GRACE);
-
-    simulation.wipe(N1);
-    simulation.restore(N2, snapshot);
-    [N1, N2].into_iter().for_each(|index| simulation.restart(index));
-    [N1, N2].into_iter().for_each(|index| simulation.wait_until_recovered(index));
     assert_deleted_everywhere(&simulation, "strict");
 }
 
