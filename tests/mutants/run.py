@@ -19,7 +19,7 @@ import tomllib
 CATALOGUE = Path(__file__).resolve().parent
 ROOT = CATALOGUE.parent.parent
 SOURCE = ROOT / "target/mutants/source"
-GROUPS = ["study", "transitions", "integrity", "pipeline", "blind"]
+GROUPS = ["study", "transitions", "integrity", "pipeline", "invariants", "blind"]
 ONE_SEED_TEST = "simulation::swarm::one_seed"
 SEED_TIMEOUT_SECONDS = 600
 

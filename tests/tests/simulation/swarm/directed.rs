@@ -8,6 +8,7 @@ use super::plan::{
     Workload, WorkloadKind,
 };
 use crate::simulation::{make_keyspace, parse_regions};
+use kvd_core::version::object::RETIREMENT_THRESHOLD;
 use proto::v1::{Conflicts, Consistency, Mode, Scope};
 use tests::rng::Rng;
 
@@ -17,6 +18,9 @@ const TIMEOUT_MS: u64 = 2000;
 
 /// The time for which the workloads continue after the last fault has ended.
 const TAIL_MS: u64 = 2000;
+
+/// The number of crashes of three replicas after which a key has enough actors for a retirement.
+const CRASH_ROUNDS: usize = RETIREMENT_THRESHOLD / 3 + 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Theme {
@@ -40,6 +44,10 @@ enum Theme {
     Recovery,
     /// A snapshot with deleted values and hints is restored, after a clock error or with other settings.
     Rollback,
+    /// Crashes give a key so many actors that they are retired, while the retirement's calls fail.
+    Retirement,
+    /// Some nodes miss a truncation.
+    Truncation,
 }
 
 struct Generator {
@@ -50,7 +58,7 @@ struct Generator {
 }
 
 /// The themes are selected round-robin, so that every hundred seeds cover each of them several times.
-const THEMES: [Theme; 14] = [
+const THEMES: [Theme; 16] = [
     Theme::Handover,
     Theme::Transition,
     Theme::StaleCoordinator,
@@ -65,16 +73,18 @@ const THEMES: [Theme; 14] = [
     Theme::Regions,
     Theme::Handover,
     Theme::Rollback,
+    Theme::Retirement,
+    Theme::Truncation,
 ];
 
 pub(super) fn generate_plan(seed: u64, number: u64) -> Plan {
     let mut rng = Rng::new(seed).fork();
     let theme = THEMES[number as usize % THEMES.len()];
     let members = match theme {
-        Theme::Handover | Theme::Corruption => 3,
+        Theme::Handover | Theme::Corruption | Theme::Retirement => 3,
         Theme::Regions => 4,
         Theme::Requests | Theme::Handoff => rng.pick(&[4, 5]),
-        Theme::Recovery => 5,
+        Theme::Recovery | Theme::Truncation => 5,
         _ => rng.pick(&[3, 3, 4, 5]),
     };
     let regions = match theme {
@@ -117,11 +127,17 @@ pub(super) fn generate_plan(seed: u64, number: u64) -> Plan {
         Theme::Collection => generator.disrupt_collection(),
         Theme::Recovery => generator.partition_recovery(),
         Theme::Rollback => return generator.restore_deleted_values(),
+        Theme::Retirement => generator.disrupt_retirement(),
+        Theme::Truncation => generator.hide_truncation(),
     }
 
-    let mut plan = generator.plan;
+    let Generator { mut rng, mut plan, .. } = generator;
     let ends_ms = plan.faults().map(|(at_ms, fault)| at_ms + fault.duration_ms);
     plan.run_ms = ends_ms.max().unwrap() + TAIL_MS;
+    if rng.percent_chance(25) {
+        let at_ms = rng.below_u64(plan.run_ms);
+        plan.events.push(Event { id: 0, at_ms, action: Action::Change(Change::Maintain) });
+    }
     plan
 }
 
@@ -269,6 +285,7 @@ impl Generator {
         self.add_workload(Inserts);
         let kind = self.rng.pick(&[SharedValues, OwnedValues, Registers, Counters, Expiry]);
         self.add_workload(kind);
+        self.plan.has_busy_keys = self.rng.percent_chance(40);
         let (ends_ms, everyone) = (self.time(8000), self.everyone());
         let types = [Forward, self.rng.pick(&[Merge, Paxos, Read, Hint])];
         self.add_call_faults(500, ends_ms, &types, &everyone);
@@ -280,12 +297,17 @@ impl Generator {
 
     /// A replica misses writes, whose hints are delivered slowly or not before the keys are deleted.
     fn disrupt_collection(&mut self) {
-        self.add_workload(WorkloadKind::SharedValues);
-        let second = self.rng.pick(&[WorkloadKind::Registers, WorkloadKind::Expiry]);
+        use WorkloadKind::{Churn, Expiry, Registers, SharedValues};
+        self.add_workload(SharedValues);
+        let second = self.rng.pick(&[Registers, Expiry, Churn]);
         self.add_workload(second);
         let (absent, everyone) = (self.others[0], self.everyone());
         let returns_ms = self.time(2500);
-        self.add_fault(300, returns_ms, FaultKind::BlockCalls(CallType::Merge), &[absent]);
+        // A write keeps expired values only while a replica is known to be unreachable.
+        let is_isolated = second == Churn || self.rng.percent_chance(30);
+        let absence =
+            if is_isolated { FaultKind::Isolate } else { FaultKind::BlockCalls(CallType::Merge) };
+        self.add_fault(300, returns_ms, absence, &[absent]);
 
         let ends_ms = returns_ms + 3 * GC_AFTER_MS;
         let holder = self.others[1];
@@ -337,6 +359,50 @@ impl Generator {
         self.plan
     }
 
+    /// The nodes crash until the keys have too many actors. One node may then be restored to a time at
+    /// which its copies had the retired actors.
+    fn disrupt_retirement(&mut self) {
+        use CallType::{Collect, Merge, Repair};
+        self.add_workload_in(WorkloadKind::LongLivedKeys, Mode::Strict);
+        self.plan.workloads[0].pause_ms = 100;
+        let members = Vec::from_iter(0..self.plan.cluster.members);
+        let mut starts_ms = 0;
+        for _ in 0..CRASH_ROUNDS {
+            starts_ms += self.time(2000);
+            self.add_fault(starts_ms, starts_ms + 100, FaultKind::Crash, &members);
+        }
+
+        let (node, ends_ms) = (self.others[0], starts_ms + 3 * GC_AFTER_MS);
+        match self.rng.below(4) {
+            0 => self.add_fault(starts_ms / 2, ends_ms, FaultKind::RollBack, &[node]),
+            1 => self.block_replication(starts_ms / 2, ends_ms - GC_AFTER_MS, &[node]),
+            2 => self.add_fault(starts_ms, ends_ms, FaultKind::CrashAt(Merge), &[node]),
+            _ => self.add_call_faults(starts_ms, ends_ms, &[Merge, Repair], &members),
+        }
+        self.add_fault(
+            ends_ms,
+            ends_ms + GC_AFTER_MS,
+            FaultKind::Calls { of: Collect, percent: 10 },
+            &members,
+        );
+    }
+
+    /// One or two nodes miss a truncation. Two of them can still form a quorum.
+    fn hide_truncation(&mut self) {
+        self.add_workload(WorkloadKind::Truncation);
+        let (starts_ms, count) = (self.time(2000), self.rng.pick(&[1, 2, 2]));
+        let (ends_ms, absent) = (starts_ms + self.time(6000), self.others[..count].to_vec());
+        if self.rng.percent_chance(60) {
+            self.add_fault(starts_ms, ends_ms, FaultKind::Isolate, &absent);
+        } else {
+            for call_type in [CallType::Layout, CallType::Vote] {
+                self.add_fault(starts_ms, ends_ms, FaultKind::BlockCalls(call_type), &absent);
+            }
+        }
+        let (at_ms, action) = (starts_ms + 100, Action::Change(Change::Truncate { workload: 0 }));
+        self.plan.events.push(Event { id: 0, at_ms, action });
+    }
+
     /// Adds a workload whose checker depends on the order of the writes.
     fn add_ordered_workload(&mut self) {
         use WorkloadKind::{Counters, Locks, Registers};
@@ -347,7 +413,7 @@ impl Generator {
     fn add_workload(&mut self, kind: WorkloadKind) {
         let mode = match kind {
             WorkloadKind::Registers | WorkloadKind::Locks => Mode::Linearizable,
-            WorkloadKind::SharedValues | WorkloadKind::OwnedValues => {
+            WorkloadKind::SharedValues | WorkloadKind::OwnedValues | WorkloadKind::Churn => {
                 self.rng.pick(&[Mode::Sloppy, Mode::Strict])
             }
             _ => self.rng.pick(&[Mode::Sloppy, Mode::Strict, Mode::Linearizable]),
@@ -358,17 +424,26 @@ impl Generator {
     fn add_workload_in(&mut self, kind: WorkloadKind, mode: Mode) {
         let index = self.plan.workloads.len();
         let mut keyspace = make_keyspace(&format!("k{index}"), mode);
-        let is_last_write_wins = mode != Mode::Linearizable
-            && kind != WorkloadKind::Counters
-            && self.rng.percent_chance(30);
+        let is_last_write_wins =
+            mode != Mode::Linearizable && !kind.needs_siblings() && self.rng.percent_chance(30);
         if is_last_write_wins {
             keyspace.set_conflicts(Conflicts::Newest);
         }
+        if kind == WorkloadKind::Expiry && self.rng.percent_chance(50) {
+            keyspace.ttl_max_ms = 5000;
+        }
+        // Key groups enable listings and watches, but cannot be used through the Redis port.
+        let has_values = matches!(kind, WorkloadKind::SharedValues | WorkloadKind::OwnedValues);
+        let has_groups = has_values && self.rng.percent_chance(30);
+        if has_groups {
+            keyspace.group_by = "/".into();
+        }
+        let has_one_value = is_last_write_wins || mode == Mode::Linearizable;
         self.plan.workloads.push(Workload {
             kind,
             keyspace,
             consistency: Consistency::Unspecified,
-            database: (is_last_write_wins || mode == Mode::Linearizable).then_some(index as u32),
+            database: (has_one_value && !has_groups).then_some(index as u32),
             pause_ms: self.rng.pick(&[100, 300]),
             timeout_ms: TIMEOUT_MS,
         });

@@ -240,7 +240,7 @@ impl Generator {
         let rng = &mut self.rng;
         // Without overlapping write quorums, last write wins relies on the clocks.
         let can_order = self.hazard != Hazard::WrongClock || workload.has_overlapping_quorums();
-        let needs_siblings = matches!(workload.kind, WorkloadKind::Counters | WorkloadKind::Churn);
+        let needs_siblings = workload.kind.needs_siblings();
         if can_order && !needs_siblings && !workload.is_linearizable() && rng.percent_chance(40) {
             workload.keyspace.set_conflicts(Conflicts::Newest);
         }

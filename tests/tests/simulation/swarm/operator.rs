@@ -137,6 +137,8 @@ impl Operator {
             }
             Change::Limit { workload, quota } => _ = self.set_limits(workload, quota).await,
             Change::Truncate { workload } => truncate(&world, keyspace(workload).name).await,
+            // The requests wait for paused nodes, which must not delay the next change.
+            Change::Maintain => _ = tokio::spawn(start_maintenance()),
         }
     }
 
@@ -219,6 +221,16 @@ async fn record_backup(at_ms: u64) {
         }
         sleep_ms(RETRY_DELAY_MS).await;
     }
+}
+
+async fn start_maintenance() {
+    let Some(mut admin) = connect(ADMIN_NODE).await.map(|client| client.admin()) else { return };
+    let results = [
+        admin.scrub(v1::ScrubRequest { start: true, ..Default::default() }).await.map(drop),
+        admin.repair(v1::RepairRequest { start: true, ..Default::default() }).await.map(drop),
+        admin.gc(v1::GcRequest { run: true, ..Default::default() }).await.map(drop),
+    ];
+    report::log(format_args!("started maintenance: {results:?}"));
 }
 
 fn agree_on_backups(world: &World) -> bool {

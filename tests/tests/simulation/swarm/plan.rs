@@ -61,6 +61,7 @@ pub(super) enum WorkloadKind {
     Expiry,
     Churn,
     Truncation,
+    LongLivedKeys,
 }
 
 #[derive(Clone, Debug)]
@@ -193,6 +194,8 @@ pub(super) enum Change {
     Truncate {
         workload: usize,
     },
+    /// Starts a scrub, an anti-entropy round and a collection pass on every node.
+    Maintain,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -245,6 +248,13 @@ impl FaultKind {
                 | CutResponses
                 | Lag
         )
+    }
+}
+
+impl WorkloadKind {
+    /// Returns whether the workload cannot run in a last-write-wins keyspace.
+    pub(super) fn needs_siblings(self) -> bool {
+        matches!(self, Self::Counters | Self::Churn | Self::LongLivedKeys)
     }
 }
 

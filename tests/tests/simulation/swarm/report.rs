@@ -47,10 +47,13 @@ pub(super) enum Milestone {
     KeyspaceRecreated,
     RejectionVerified,
     LockVerified,
+    ListingVerified,
+    WatchVerified,
+    ActorsRetired,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 27] = [
+    pub(super) const ALL: [Self; 30] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -78,6 +81,9 @@ impl Milestone {
         Self::KeyspaceRecreated,
         Self::RejectionVerified,
         Self::LockVerified,
+        Self::ListingVerified,
+        Self::WatchVerified,
+        Self::ActorsRetired,
     ];
 
     pub(super) fn reach(self) {

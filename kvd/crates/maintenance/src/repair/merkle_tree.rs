@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
+use kvd_cluster::observed::vary_limit;
 use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::KeyspaceId;
 use kvd_core::repair::anti_entropy::{self, KeyRange, SPANS_MAX};
@@ -190,7 +191,7 @@ impl MerkleTree {
             let digest = Bytes::copy_from_slice(&digest.to_be_bytes());
             KeyDigest { key, digest }
         };
-        if request.runs && page.records.len() > LISTED_MAX {
+        if request.runs && page.records.len() > vary_limit("listed digests", LISTED_MAX, 1) {
             let runs = anti_entropy::split_into_runs(&page.records).into_iter();
             let runs = runs.map(|run| to_wire(run.last, run.sum)).collect();
             return Ok(DigestsAnswer { records: Vec::new(), more: page.has_more, runs });

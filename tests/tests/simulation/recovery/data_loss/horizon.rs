@@ -118,7 +118,9 @@ fn restored_node_is_screened_after_an_actor_retirement() {
         write(&simulation, round);
     }
     let keys = ["value", "counter"];
-    for (node, key) in simulation.running_nodes().iter().flat_map(|node| keys.map(|key| (node, key))) {
+    for (node, key) in
+        simulation.running_nodes().iter().flat_map(|node| keys.map(|key| (node, key)))
+    {
         let key = simulation.stored_key("strict", key);
         eventually("the old actors to be retired", || {
             (!node.store.read(&key).unwrap().unwrap().needs_retirement()).then_some(())

@@ -3,13 +3,14 @@
 
 use super::version::Version;
 use super::{Shadow, fail};
+use crate::simulation::swarm::report::Milestone;
 use bytes::Bytes;
 use kvd::simulation::wal::{Entry, Namespace};
 use kvd::simulation::{Commit, LayoutVote, Node, PaxosVote, record};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::Ballot;
-use kvd_core::version::object::Object;
+use kvd_core::version::object::{Object, RETIREMENT_THRESHOLD};
 use prost::Message;
 use std::sync::Arc;
 
@@ -116,7 +117,11 @@ impl Shadow {
             return;
         }
 
-        state.retired.extend(old.find_retired_actors(&new));
+        let retired = old.find_retired_actors(&new);
+        if retired.len() > RETIREMENT_THRESHOLD / 2 {
+            Milestone::ActorsRetired.reach();
+        }
+        state.retired.extend(retired);
         if !new.includes(&old, &state.retired) {
             fail(
                 "monotonic records",

@@ -4,6 +4,7 @@
 //! No retry or later write can mask the outcome of such a write. Requests start at a fixed rate, so a
 //! fault that blocks some partitions does not stop the writes to the others.
 
+use super::listings::{self, FinalStates};
 use super::session::{Clients, Failure, value_names};
 use crate::simulation::name_of;
 use crate::simulation::swarm::operator::connect;
@@ -17,9 +18,13 @@ use proto::client::Client;
 use proto::v1::{
     DeleteRequest, ErrorDetail, Outcome, PutManyRequest, PutRequest, WriteReply, put_outcome,
 };
+use std::sync::Arc;
 use tonic::{Response, Status};
 
 const VALUE: &str = "inserted";
+
+/// The chance in percent that a run also lists the keys. Listings repair replicas, and can mask a fault.
+const LISTING_PERCENT: u8 = 35;
 
 /// The causal context of an acknowledged write, or the reported outcome of a failed one.
 type WriteResult = Result<Bytes, Failure>;
@@ -43,6 +48,23 @@ struct Insert {
 
 pub(super) async fn run(mut clients: Clients<'_>) {
     let (world, workload) = (clients.world, clients.workload);
+    let (states, mut rng) = (Arc::default(), clients.rng.fork());
+    let list = async {
+        if workload.has_overlapping_quorums() && rng.percent_chance(LISTING_PERCENT) {
+            listings::run(world, workload, &states, rng).await;
+        }
+    };
+    let (inserts, ()) = tokio::join!(send_requests(&mut clients, &states), list);
+
+    let auditor = clients.wait_until_healed().await;
+    let keys = inserts.iter().map(|insert| insert.key.clone());
+    for (insert, entry) in inserts.iter().zip(auditor.get_many(keys.collect()).await) {
+        insert.check(world, workload, value_names(&entry).iter().any(|value| value == VALUE));
+    }
+}
+
+async fn send_requests(clients: &mut Clients<'_>, states: &Arc<FinalStates>) -> Vec<Insert> {
+    let (world, workload) = (clients.world, clients.workload);
     let mut requests = Vec::new();
     while world.is_running() {
         let rng = &mut clients.rng;
@@ -54,21 +76,14 @@ pub(super) async fn run(mut clients: Clients<'_>) {
             w: (!workload.is_linearizable() && rng.percent_chance(30)).then_some(1),
             deletes_first_key: rng.percent_chance(30),
         };
-        requests.push(tokio::spawn(request.run()));
+        requests.push(tokio::spawn(request.run(Arc::clone(states))));
         world.pause(rng.below_u64(workload.pause_ms)).await;
     }
-    let inserts = join_all(requests).await.into_iter().flat_map(Result::unwrap);
-    let inserts = Vec::from_iter(inserts);
-
-    let auditor = clients.wait_until_healed().await;
-    let keys = inserts.iter().map(|insert| insert.key.clone());
-    for (insert, entry) in inserts.iter().zip(auditor.get_many(keys.collect()).await) {
-        insert.check(world, workload, value_names(&entry).iter().any(|value| value == VALUE));
-    }
+    join_all(requests).await.into_iter().flat_map(Result::unwrap).collect()
 }
 
 impl Request {
-    async fn run(self) -> Vec<Insert> {
+    async fn run(self, states: Arc<FinalStates>) -> Vec<Insert> {
         let Some(client) = connect(self.via).await else { return Vec::new() };
         let results = self.put(&client).await;
         let mut inserts = Vec::new();
@@ -91,6 +106,7 @@ impl Request {
             };
             first.delete = Some(classify(client.kv().delete(delete).await));
         }
+        states.lock().extend(inserts.iter().filter_map(Insert::find_final_state));
         inserts
     }
 
@@ -121,6 +137,15 @@ impl Request {
 }
 
 impl Insert {
+    /// Returns the key and whether it exists, if a quorum has acknowledged its last write.
+    fn find_final_state(&self) -> Option<(String, bool)> {
+        match (&self.put, &self.delete) {
+            (Ok(_), None) if self.w.is_none() => Some((self.key.clone(), true)),
+            (_, Some(Ok(_))) => Some((self.key.clone(), false)),
+            _ => None,
+        }
+    }
+
     fn check(&self, world: &World, workload: &Workload, exists: bool) {
         let name = format!("{} {}", workload.keyspace.name, self.key);
         let was_stored = shadow::lock().has_stored_value(&world.stored_key(workload, &self.key));

@@ -5,7 +5,9 @@ mod churn;
 mod counters;
 mod expiry;
 mod inserts;
+mod listings;
 mod locks;
+mod long_lived;
 mod redis;
 mod registers;
 mod scripts;
@@ -30,5 +32,6 @@ pub(super) async fn run(world: Arc<World>, workload: Workload, rng: Rng) {
         WorkloadKind::Expiry => expiry::run(clients).await,
         WorkloadKind::Churn => churn::run(clients).await,
         WorkloadKind::Truncation => truncation::run(clients).await,
+        WorkloadKind::LongLivedKeys => long_lived::run(clients).await,
     }
 }

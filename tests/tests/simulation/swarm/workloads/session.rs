@@ -60,9 +60,9 @@ impl<'a> Clients<'a> {
         sessions
     }
 
-    /// Connects a session that uses only the node through which cluster changes are made.
-    pub(super) async fn connect_to_admin_node(&mut self, id: u32) -> Session<'a> {
-        let client = Client::builder([address_of(ADMIN_NODE).to_string()]).without_discovery();
+    /// Connects a session that uses only one node.
+    pub(super) async fn connect_to(&mut self, node: usize, id: u32) -> Session<'a> {
+        let client = Client::builder([address_of(node).to_string()]).without_discovery();
         self.create_session(id, &client.connect().await.unwrap())
     }
 

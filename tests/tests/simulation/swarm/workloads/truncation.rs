@@ -2,7 +2,7 @@
 //! writes.
 
 use super::session::{Clients, Session};
-use crate::simulation::swarm::plan::Workload;
+use crate::simulation::swarm::plan::{ADMIN_NODE, Workload};
 use crate::simulation::swarm::report::{self, now_ms};
 use crate::simulation::swarm::world::{Truncation, World};
 use futures_util::future::join_all;
@@ -28,7 +28,7 @@ struct Read {
 pub(super) async fn run(mut clients: Clients<'_>) {
     let mut sessions = clients.connect(INFORMED_SESSIONS.start).await;
     for id in INFORMED_SESSIONS {
-        sessions.push(clients.connect_to_admin_node(id).await);
+        sessions.push(clients.connect_to(ADMIN_NODE, id).await);
     }
     let puts = join_all(sessions.into_iter().map(run_session)).await.concat();
     let auditor = clients.wait_until_healed().await;

@@ -4,7 +4,7 @@
 use super::redis::RedisClient;
 use super::session::{Clients, Failure, Session, value_names};
 use crate::simulation::swarm::plan::WorkloadKind;
-use crate::simulation::swarm::report;
+use crate::simulation::swarm::report::{self, Milestone};
 use crate::simulation::swarm::world::sleep_ms;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -251,7 +251,7 @@ async fn check_mirror(keyspace: &Keyspace, mirror: &Mirror) {
     let stored = BTreeMap::from_iter(listing.iter().map(|it| (it.key.clone(), sorted_names(it))));
     for _ in 0..WATCH_SECONDS_MAX {
         if *mirror.lock() == stored {
-            return;
+            return Milestone::WatchVerified.reach();
         }
         sleep_ms(1000).await;
     }

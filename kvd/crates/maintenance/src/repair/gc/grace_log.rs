@@ -6,6 +6,7 @@
 //! restarts the grace period of its tombstones.
 
 use bytes::{Buf, BufMut, Bytes};
+use kvd_cluster::observed::vary_limit;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::reap::{Confirmation, GracePeriodTracker, hash_key};
@@ -122,7 +123,8 @@ impl GraceLog {
     ) {
         let mut confirmations = tracker.into_confirmations();
         let count = confirmations.len();
-        let free = self.options.memory_bytes.saturating_sub(self.memory_bytes) / CONFIRMATION_BYTES;
+        let limit = vary_limit("grace log memory", self.options.memory_bytes, CONFIRMATION_BYTES);
+        let free = limit.saturating_sub(self.memory_bytes) / CONFIRMATION_BYTES;
         if count > free && has_disk_space {
             match self.spool(&confirmations).await {
                 Ok(chunk) => {
