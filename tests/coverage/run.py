@@ -14,12 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
+WRAPPER = Path(__file__).resolve().with_name("instrument")
+ROOT = WRAPPER.parents[2]
 CRATES = ROOT / "kvd/crates"
 SEED_TIMEOUT_SECONDS = 900
 
-# A line is rare if at most this many seeds reach it.
+# A line is rare if at least one seed and at most this many reach it.
 RARE_SEEDS_MAX = 2
 
 # The files and directories of each area, relative to CRATES.
@@ -56,10 +56,10 @@ def read_output(*command: str | Path) -> str:
 
 
 def build_suite() -> Path:
-    variables = {"RUSTC_WORKSPACE_WRAPPER": str(HERE / "instrument")}
+    variables = {"RUSTC_WORKSPACE_WRAPPER": str(WRAPPER)}
     command = ["cargo", "test", "--workspace", "--locked", "--test", "suite", "--no-run"]
     result = subprocess.run(
-        command, cwd=ROOT, env=variables | dict(os.environ), stderr=subprocess.PIPE, check=False
+        command, cwd=ROOT, env=os.environ | variables, stderr=subprocess.PIPE, check=False
     )
     if result.returncode != 0:
         sys.exit(f"{result.stderr.decode()}\nthe instrumented tests do not compile")
@@ -96,12 +96,13 @@ def measure_seed(suite: Path, tools: Path, seed: int) -> dict[Line, bool]:
 
 
 def print_rare_lines(seeds: Counter[Line]) -> None:
-    """Prints each run of consecutive executable lines that the same few seeds reach."""
+    """Prints the ranges of unreached and rare lines, each with the text of its first line."""
+    print("SEEDS  LINES")
     for (file, count), run in groupby(sorted(seeds), lambda line: (line[0], seeds[line])):
         numbers = [number for _, number in run]
         if count <= RARE_SEEDS_MAX:
             text = (CRATES / file).read_text().splitlines()[numbers[0] - 1].strip()
-            print(f"{count} seeds  {file}:{numbers[0]}-{numbers[-1]}  {text}")
+            print(f"{count:5}  {file}:{numbers[0]}-{numbers[-1]}  {text}")
 
 
 def print_summary(seeds: Counter[Line]) -> None:
@@ -119,8 +120,10 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=100, help="the number of seeds")
     options = parser.parse_args()
 
-    suite = build_suite()
     tools = Path(read_output("rustc", "--print", "target-libdir").strip()).with_name("bin")
+    if not (tools / "llvm-cov").exists():
+        sys.exit(f"llvm-cov is not in {tools}; install it with: rustup component add llvm-tools")
+    suite = build_suite()
     numbers = range(options.first_seed, options.first_seed + options.seeds)
     seeds: Counter[Line] = Counter()
     with ThreadPoolExecutor(os.cpu_count()) as pool:

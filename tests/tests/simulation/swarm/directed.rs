@@ -19,7 +19,7 @@ const TIMEOUT_MS: u64 = 2000;
 /// The time for which the workloads continue after the last fault has ended.
 const TAIL_MS: u64 = 2000;
 
-/// The number of crashes of three replicas after which a key has enough actors for a retirement.
+/// The number of times that all three replicas crash, so that a key exceeds the retirement threshold.
 const CRASH_ROUNDS: usize = RETIREMENT_THRESHOLD / 3 + 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ enum Theme {
     Recovery,
     /// A snapshot with deleted values and hints is restored, after a clock error or with other settings.
     Rollback,
-    /// Crashes give a key so many actors that they are retired, while the retirement's calls fail.
+    /// Repeated crashes add actors to a key until they are retired. The retirement's calls then fail.
     Retirement,
     /// Some nodes miss a truncation.
     Truncation,
@@ -303,7 +303,8 @@ impl Generator {
         self.add_workload(second);
         let (absent, everyone) = (self.others[0], self.everyone());
         let returns_ms = self.time(2500);
-        // A write keeps expired values only while a replica is known to be unreachable.
+        // Churn needs an isolated replica, because a coordinator retains expired values only if it cannot
+        // read every replica.
         let is_isolated = second == Churn || self.rng.percent_chance(30);
         let absence =
             if is_isolated { FaultKind::Isolate } else { FaultKind::BlockCalls(CallType::Merge) };
@@ -359,8 +360,8 @@ impl Generator {
         self.plan
     }
 
-    /// The nodes crash until the keys have too many actors. One node may then be restored to a time at
-    /// which its copies had the retired actors.
+    /// All nodes crash until the keys exceed the retirement threshold. Replication then becomes
+    /// unreliable, or one node is restored to a snapshot from before the retirement.
     fn disrupt_retirement(&mut self) {
         use CallType::{Collect, Merge, Repair};
         self.add_workload_in(WorkloadKind::LongLivedKeys, Mode::Strict);
@@ -387,7 +388,7 @@ impl Generator {
         );
     }
 
-    /// One or two nodes miss a truncation. Two of them can still form a quorum.
+    /// One or two nodes miss a truncation. Two nodes can still form a quorum in the old generation.
     fn hide_truncation(&mut self) {
         self.add_workload(WorkloadKind::Truncation);
         let (starts_ms, count) = (self.time(2000), self.rng.pick(&[1, 2, 2]));
@@ -432,7 +433,7 @@ impl Generator {
         if kind == WorkloadKind::Expiry && self.rng.percent_chance(50) {
             keyspace.ttl_max_ms = 5000;
         }
-        // Key groups enable listings and watches, but cannot be used through the Redis port.
+        // With key groups, the workload also lists and watches a group, and does not use the Redis port.
         let has_values = matches!(kind, WorkloadKind::SharedValues | WorkloadKind::OwnedValues);
         let has_groups = has_values && self.rng.percent_chance(30);
         if has_groups {

@@ -137,7 +137,7 @@ impl Operator {
             }
             Change::Limit { workload, quota } => _ = self.set_limits(workload, quota).await,
             Change::Truncate { workload } => truncate(&world, keyspace(workload).name).await,
-            // The requests wait for paused nodes, which must not delay the next change.
+            // The requests block on paused nodes, so they run in the background.
             Change::Maintain => _ = tokio::spawn(start_maintenance()),
         }
     }

@@ -1,4 +1,4 @@
-//! Tests that the collection horizon covers everything that the reference replicas have forgotten.
+//! Tests that the collection horizon covers every version that a replica has collected or retired.
 
 use super::{GRACE, N1, N2, N3, N4, N5, assert_deleted_everywhere, start};
 use crate::simulation::harness::admin::wrap;
@@ -118,14 +118,15 @@ fn restored_node_is_screened_after_an_actor_retirement() {
         write(&simulation, round);
     }
     let keys = ["value", "counter"];
-    for (node, key) in
-        simulation.running_nodes().iter().flat_map(|node| keys.map(|key| (node, key)))
-    {
-        let key = simulation.stored_key("strict", key);
-        eventually("the old actors to be retired", || {
-            (!node.store.read(&key).unwrap().unwrap().needs_retirement()).then_some(())
-        });
-    }
+    let needs_retirement = |index, key| {
+        let copy = simulation.node(index).store.read(&simulation.stored_key("strict", key));
+        copy.unwrap().unwrap().needs_retirement()
+    };
+    assert!(keys.iter().all(|key| needs_retirement(N1, key)));
+    eventually("the old actors to be retired", || {
+        let is_pending = |key| [N1, N2, N3].into_iter().any(|index| needs_retirement(index, key));
+        (!keys.into_iter().any(is_pending)).then_some(())
+    });
 
     simulation.set_flag("--gc-after", "1h".into());
     simulation.restore(N2, snapshot);
@@ -144,7 +145,7 @@ fn restored_node_is_screened_after_an_actor_retirement() {
     }
 }
 
-/// All replicas in one region are restored, so only the other region knows of the delete.
+/// All replicas in one region are restored, so only a remote replica can serve as the reference.
 #[test]
 fn restored_region_is_screened_against_a_remote_replica() {
     let (regions, round_trip) = (["us", "eu", "eu"], Duration::from_millis(80));

@@ -49,14 +49,18 @@ struct Insert {
 pub(super) async fn run(mut clients: Clients<'_>) {
     let (world, workload) = (clients.world, clients.workload);
     let (states, mut rng) = (Arc::default(), clients.rng.fork());
+    let lists_keys = workload.has_overlapping_quorums() && rng.percent_chance(LISTING_PERCENT);
     let list = async {
-        if workload.has_overlapping_quorums() && rng.percent_chance(LISTING_PERCENT) {
-            listings::run(world, workload, &states, rng).await;
+        if lists_keys {
+            listings::run(world, workload, &states, &mut rng).await;
         }
     };
     let (inserts, ()) = tokio::join!(send_requests(&mut clients, &states), list);
 
     let auditor = clients.wait_until_healed().await;
+    if lists_keys {
+        listings::check(world, workload, &states, &mut rng).await;
+    }
     let keys = inserts.iter().map(|insert| insert.key.clone());
     for (insert, entry) in inserts.iter().zip(auditor.get_many(keys.collect()).await) {
         insert.check(world, workload, value_names(&entry).iter().any(|value| value == VALUE));

@@ -9,6 +9,7 @@ use proto::v1::{ScanReply, ScanRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use tests::process::to_string_lossy;
 use tests::rng::Rng;
+use tonic::Code;
 
 /// The pause between two listings. Each one reads every partition, which takes most of a run's CPU time.
 const INTERVAL_MS: u64 = 3000;
@@ -17,23 +18,29 @@ const RETRY_DELAY_MS: u64 = 200;
 /// Whether each key exists. A key is added once a quorum has acknowledged its last write.
 pub(super) type FinalStates = Mutex<BTreeMap<String, bool>>;
 
-/// Checks that each listing reflects the writes that had completed when it began.
-pub(super) async fn run(world: &World, workload: &Workload, states: &FinalStates, mut rng: Rng) {
+/// Checks listings until the workloads end.
+pub(super) async fn run(world: &World, workload: &Workload, states: &FinalStates, rng: &mut Rng) {
     while world.is_running() {
         sleep_ms(rng.below_u64(2 * INTERVAL_MS)).await;
-        let expected = states.lock().clone();
-        let Some(listed) = list_keys(world, workload, &mut rng).await else { return };
-        for (key, exists) in expected {
-            if listed.contains(&key) != exists {
-                let problem = if exists { "is missing" } else { "is listed after its deletion" };
-                report::fail("listings", format!("{} {key} {problem}", workload.keyspace.name));
-            }
-            Milestone::ListingVerified.reach();
-        }
+        check(world, workload, states, rng).await;
     }
 }
 
-/// Returns the keys that have a value, or `None` if the run ends first.
+/// Checks that a listing reflects the writes that had completed when it began. In a healed cluster,
+/// the listing is retried until it completes, so a permanent error fails the run.
+pub(super) async fn check(world: &World, workload: &Workload, states: &FinalStates, rng: &mut Rng) {
+    let expected = states.lock().clone();
+    let Some(listed) = list_keys(world, workload, rng).await else { return };
+    for (key, exists) in expected {
+        if listed.contains(&key) != exists {
+            let problem = if exists { "is missing" } else { "is listed after its deletion" };
+            report::fail("listings", format!("{} {key} {problem}", workload.keyspace.name));
+        }
+        Milestone::ListingVerified.reach();
+    }
+}
+
+/// Returns the keys that have a value, or `None` if the workloads end first.
 async fn list_keys(world: &World, workload: &Workload, rng: &mut Rng) -> Option<BTreeSet<String>> {
     let mut request = ScanRequest {
         keyspace: workload.keyspace.name.clone(),
@@ -44,7 +51,7 @@ async fn list_keys(world: &World, workload: &Workload, rng: &mut Rng) -> Option<
         ..Default::default()
     };
     let mut keys = BTreeSet::new();
-    while world.is_running() {
+    while world.is_running() || *world.is_healed.borrow() {
         let via = rng.below(world.plan.cluster.members);
         let Some(page) = fetch_page(via, request.clone()).await else {
             sleep_ms(RETRY_DELAY_MS).await;
@@ -64,5 +71,9 @@ async fn list_keys(world: &World, workload: &Workload, rng: &mut Rng) -> Option<
 }
 
 async fn fetch_page(via: usize, request: ScanRequest) -> Option<ScanReply> {
-    Some(connect(via).await?.kv().scan(request).await.ok()?.into_inner())
+    match connect(via).await?.kv().scan(request).await {
+        Ok(page) => Some(page.into_inner()),
+        Err(status) if status.code() == Code::InvalidArgument => report::fail("listings", status),
+        Err(_) => None,
+    }
 }

@@ -14,8 +14,10 @@ const COUNTER: &str = "counter/";
 /// The outcomes of the writes so far.
 #[derive(Default)]
 struct Model {
-    /// The values of the acknowledged puts, which increase over time.
-    values: BTreeSet<u64>,
+    /// The value of the latest acknowledged put.
+    latest_value: Option<u64>,
+    /// The values of the puts whose outcome was unknown, which can take effect at any time.
+    unknown_values: BTreeSet<u64>,
     acknowledged_increments: i64,
     unknown_increments: i64,
 }
@@ -45,8 +47,10 @@ impl Model {
         self.check_value(&entry);
 
         let put = session.keyspace.put(VALUE, number.to_string()).await;
-        if session.classify(format_args!("put {VALUE} {number}"), put).is_ok() {
-            self.values.insert(number);
+        match session.classify(format_args!("put {VALUE} {number}"), put) {
+            Ok(_) => self.latest_value = Some(number),
+            Err(Failure::Unknown) => _ = self.unknown_values.insert(number),
+            Err(_) => {}
         }
 
         let increment = session.keyspace.incr(COUNTER, 1).await;
@@ -60,12 +64,11 @@ impl Model {
         }
     }
 
-    /// A put whose outcome was unknown can take effect at any time, so its value is always allowed.
     fn check_value(&self, entry: &Entry) {
-        let Some(latest) = self.values.last() else { return };
+        let Some(latest) = self.latest_value else { return };
         let found = Vec::from_iter(value_names(entry).iter().map(|name| name.parse().unwrap()));
-        let is_replaced = |value: &u64| value < latest && self.values.contains(value);
-        if found.is_empty() || found.iter().any(is_replaced) {
+        let is_allowed = |value: &u64| *value == latest || self.unknown_values.contains(value);
+        if found.is_empty() || !found.iter().all(is_allowed) {
             report::fail("durability", format!("{VALUE} is {found:?} after a put of {latest}"));
         }
     }

@@ -251,7 +251,10 @@ async fn check_mirror(keyspace: &Keyspace, mirror: &Mirror) {
     let stored = BTreeMap::from_iter(listing.iter().map(|it| (it.key.clone(), sorted_names(it))));
     for _ in 0..WATCH_SECONDS_MAX {
         if *mirror.lock() == stored {
-            return Milestone::WatchVerified.reach();
+            if !stored.is_empty() {
+                Milestone::WatchVerified.reach();
+            }
+            return;
         }
         sleep_ms(1000).await;
     }
