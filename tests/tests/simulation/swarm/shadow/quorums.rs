@@ -77,8 +77,12 @@ impl Shadow {
 
         let Some(keyspace) = cluster.layout.keyspace_by_id(key.keyspace()) else { return };
         let configs = cluster.history.configs(key.keyspace(), key.token());
-        let is_majority = |config: &ReplicaConfig| 2 * usize::from(*needed) > config.members.len();
-        if key.keyspace().is_linearizable() && !configs.iter().any(is_majority) {
+        // If an operator has removed a majority of the replicas as dead, all the others must accept.
+        let is_quorum = |config: &ReplicaConfig| {
+            let survivors = config.members.iter().filter(|uid| !config.lost.contains(uid)).count();
+            usize::from(*needed) >= survivors.clamp(1, config.members.len() / 2 + 1)
+        };
+        if key.keyspace().is_linearizable() && !configs.iter().any(is_quorum) {
             fail("quorum size", node, format_args!("decided {key:?} with only {needed} acceptors"));
         }
         let holders = nodes.filter(|holder| state.has_record(*holder, &version));
