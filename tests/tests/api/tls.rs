@@ -511,6 +511,31 @@ orders = { orders = "write", default = "read" }
 "#;
 
 #[test]
+fn only_an_admin_can_acknowledge_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let access = dir.path().join("access.toml");
+    fs::write(&access, ACCESS_FILE).unwrap();
+    let path = access.display().to_string();
+    let mut cluster =
+        Cluster::start_tls_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
+    let marker = cluster.nodes[0].data_dir.join("store/damaged-unrecovered");
+    assert!(cluster.nodes[0].stop().success());
+    fs::write(&marker, "a shard was damaged").unwrap();
+    cluster.nodes[0].start();
+
+    let certs = certs_dir(&cluster);
+    make_certs(&certs, 0, &["orders"]);
+    let acknowledge = |who: &str| {
+        let kvctl = cluster.kvctl(&["nodes", "acknowledge-loss", "n1", "--yes"]);
+        kvctl.with_tls(&client_tls_files(&certs, who))
+    };
+    assert_kvctl_fails(acknowledge("orders"), 10, &["orders does not have admin permission"]);
+    assert!(marker.exists());
+    run_ok(acknowledge("admin"));
+    assert!(!marker.exists());
+}
+
+#[test]
 fn access_file_is_enforced_and_admin_actions_are_audited() {
     let dir = tempfile::tempdir().unwrap();
     let access = dir.path().join("access.toml");
@@ -538,7 +563,6 @@ fn access_file_is_enforced_and_admin_actions_are_audited() {
         &["quorum", "set", "--r", "1", "--yes"][..],
         &["keyspaces", "create", "mine"],
         &["nodes", "drain", "n2", "--yes"],
-        &["nodes", "acknowledge-loss", "n2", "--yes"],
         &["scrub", "start"],
         &["hints", "pause"],
         &["certs", "reload"],
