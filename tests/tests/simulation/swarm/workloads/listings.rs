@@ -11,7 +11,7 @@ use tests::process::to_string_lossy;
 use tests::rng::Rng;
 use tonic::Code;
 
-/// The pause between two listings. Each one reads every partition, which takes most of a run's CPU time.
+/// The average pause between two listings. It is long because each listing reads every partition.
 const INTERVAL_MS: u64 = 3000;
 const RETRY_DELAY_MS: u64 = 200;
 
