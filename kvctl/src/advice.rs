@@ -21,6 +21,14 @@ pub(crate) fn add_current_flags(text: &str) -> String {
     redact(&add_flags_to_commands(text, &parse_global_args().unwrap_or_default()))
 }
 
+/// Adds the connection flags of the current invocation to `command` if it runs kvctl.
+pub(crate) fn add_current_flags_to_command(command: &str) -> String {
+    if !command.starts_with("kvctl ") {
+        return command.to_owned();
+    }
+    redact(&add_global_flags(command, &parse_global_args().unwrap_or_default()))
+}
+
 fn add_flags_to_commands(text: &str, global_args: &GlobalArgs) -> String {
     let is_command = |start: &usize| {
         *start == 0 || COMMAND_INTRODUCERS.iter().any(|mark| text[..*start].ends_with(mark))

@@ -19,6 +19,7 @@ use kvd_client::cluster::{
     Attempt, AttemptLog, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config,
     ConnectFailure, Dialer, Rejection, RetryMode, SeedSource,
 };
+use kvd_conditions::Kind;
 use parking_lot::Mutex;
 use proto::client::Client;
 use proto::dial::Dial;
@@ -547,8 +548,8 @@ pub(crate) fn connect_error(failure: &ConnectFailure) -> Failure {
     .why(reason)
 }
 
-/// Sorts the nodes and keyspaces of a cluster view by name, in natural order.
-pub(crate) fn sort_view_by_name(view: &mut ClusterView) {
+/// Sorts the nodes and keyspaces of a received view by name, and derives its conditions if it has none.
+pub(crate) fn normalize_view(view: &mut ClusterView) {
     natural::sort_by_name(&mut view.nodes, |node| &node.name);
     natural::sort_by_name(&mut view.keyspaces, |it| {
         it.keyspace.as_ref().map_or("", |keyspace| &keyspace.name)
@@ -559,6 +560,7 @@ pub(crate) fn sort_view_by_name(view: &mut ClusterView) {
             natural::sort(&mut lag.unheard);
         }
     }
+    kvd_conditions::complete(view);
 }
 
 /// Joins the endpoints and their failure reasons into one line.
@@ -569,9 +571,17 @@ fn join_reasons(tried: &[(String, String)]) -> String {
 /// Returns the error for a node that does not belong to a cluster.
 fn blank_node_status(at: &str, view: &ClusterView) -> Status {
     // A node that has lost its data directory suggests the command that replaces it.
-    let emptied = view.verdict.clone().filter(|verdict| verdict.next.contains(" nodes replace "));
-    let (why, advice) = emptied
-        .map_or_else(|| (String::new(), shell::advise_blank_node()), |it| (it.headline, it.next));
+    let (why, advice) = match (&view.health, &view.verdict) {
+        (Some(health), _) => {
+            let emptied = health.conditions.iter().find(|it| it.code == Kind::NodeEmpty.code());
+            emptied.and_then(|it| Some((it.summary.clone(), it.remedy.as_ref()?.command.clone())))
+        }
+        // Only the text of a 0.11.0 node shows whether it has lost its data directory.
+        (None, verdict) => {
+            verdict.clone().filter(|it| it.next != shell::INIT).map(|it| (it.headline, it.next))
+        }
+    }
+    .unwrap_or_else(|| (String::new(), shell::advise_blank_node()));
     proto::error::status(&ErrorDetail {
         code: ErrorCode::Blank.into(),
         what: format!("the node at {at} does not belong to a cluster yet"),

@@ -2,7 +2,7 @@
 //! requests.
 
 use kvd_cluster::node::{Node, presence};
-use kvd_core::health::summary::Side;
+use kvd_core::health::margins::Side;
 use kvd_core::health::sweep::compute_keyspace_margins;
 use kvd_core::membership::sickness::Sickness;
 use kvd_net::errors::{self, Failure};

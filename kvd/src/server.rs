@@ -610,6 +610,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(disk::monitor_disk_usage(Arc::clone(node), watermarks));
     node.spawn(certs::reload_renewed(Arc::clone(node)));
     node.spawn(certs::watch_expiry(Arc::clone(node)));
+    node.spawn(kvd_maintenance::admin::own_conditions::track(Arc::clone(node)));
     let links = Arc::clone(&node.links);
     node.spawn(
         Arc::clone(&node.admission).run_limit_adjustment(move || links.longest_round_trip()),

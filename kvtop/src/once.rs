@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::event::{Event, FeedEvent};
 use crate::feed;
-use crate::state::{Cluster, Lag, Millis, Node, Severity, compute_worst_lags, mode_name};
+use crate::state::{Cluster, Lag, Millis, Node, compute_worst_lags, mode_name};
 use crate::view::theme::Theme;
 use crate::view::{self};
 use proto::format::hex;
@@ -102,6 +102,7 @@ pub fn render_json(app: &App) -> Value {
     };
     let view = &cluster.view;
     let verdict = view.verdict.clone().unwrap_or_default();
+    let conditions = view.health.iter().flat_map(|health| &health.conditions);
     let (rates, counted) = cluster.total_rates();
     let (from, to) = (cluster.received_at.saturating_sub(10_000), cluster.received_at);
     let mut frame = json!({
@@ -116,6 +117,8 @@ pub fn render_json(app: &App) -> Value {
             "impact": verdict.impact,
             "next": verdict.next,
         },
+        "conditions": conditions.map(condition_to_json).collect::<Vec<_>>(),
+        "conditions_partial": view.health.as_ref().is_none_or(|health| health.partial),
         "ring": {
             "depth": view.layout.as_ref().map(|layout| layout.depth),
             "id": view.layout.as_ref().map(|layout| hex(&layout.id)),
@@ -164,6 +167,26 @@ pub fn render_json(app: &App) -> Value {
         frame["zones"] = view.zones.iter().map(zone_to_json).collect();
     }
     frame
+}
+
+fn condition_to_json(condition: &proto::v1::Condition) -> Value {
+    json!({
+        "code": condition.code,
+        "level": kvd_conditions::level_name(condition.level()),
+        "subject_kind": kvd_conditions::subject_kind_name(condition.subject_kind()),
+        "subjects": condition.subjects,
+        "subject_count": condition.subject_count,
+        "since_ms": (condition.since_ms > 0).then_some(condition.since_ms),
+        "summary": condition.summary,
+        "impact": (!condition.impact.is_empty()).then_some(&condition.impact),
+        "stop_effect": kvd_conditions::stop_effect_name(condition.stop_effect()),
+        "remedy": condition.remedy.as_ref().map(|remedy| json!({
+            "action": kvd_conditions::action_name(remedy.action()),
+            "targets": remedy.targets,
+            "text": (!remedy.text.is_empty()).then_some(&remedy.text),
+            "command": (!remedy.command.is_empty()).then_some(&remedy.command),
+        })),
+    })
 }
 
 fn client_to_json(client: &proto::v1::ClientTraffic) -> Value {
@@ -339,7 +362,8 @@ fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
         },
         "draining": seen.draining,
         "sickness": proto::health::name(seen.sickness()),
-        "level": view::health_name(node.severity().max(Severity::Ok)),
+        "level": view::health_name(node.severity()),
+        "conditions": seen.conditions,
         "since_ms": seen.since_ms,
         "safe_to_stop": safety.filter(|safety| !safety.down).map(|safety| safety.safe),
         "partitions_below_quorum_if_stopped": safety.map(|safety| safety.partitions),

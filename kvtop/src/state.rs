@@ -30,12 +30,13 @@ pub use details::{
 };
 pub use filter::Filter;
 pub use history::{Gauges, History, Point};
-pub use lag::{Lag, LagHistory};
+pub use lag::LagHistory;
 pub use links::LinkRates;
 pub use log::{Log, LogCoverage, LogEntry};
 pub use moves::{Operations, is_affected_by_operation, is_moving, is_transfer_complete};
 pub use node_series::{NodeMetric, NodeSeries};
 pub use page::PageQuery;
+pub use proto::lag::Lag;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
 pub use sample_history::SampleHistory;
@@ -44,7 +45,9 @@ pub use timeline::{HISTORY_SPAN, Slices, Window};
 pub use what_if::{QuorumOptions, alternative_quorum_settings, mode_name};
 
 use details::Details;
-use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeStats, NodeView, Ownership};
+use proto::v1::{
+    ClusterView, KeyspaceView, Membership, NodeState, NodeStats, NodeView, Ownership, StopEffect,
+};
 use proto::{health, natural};
 use rates::CounterTracker;
 use std::collections::{BTreeMap, BTreeSet};
@@ -156,6 +159,7 @@ impl Cluster {
             *self = Self::new(view, now);
             return;
         }
+        kvd_conditions::complete(&mut view);
         let gap_max = STATS_AGE_MAX + 3 * interval;
         self.link_rates.record(&view);
         self.log.add_sample(&view, &self.view.viewpoint);
@@ -168,14 +172,13 @@ impl Cluster {
             if !members.iter().eq(self.lags.keys()) {
                 self.history = History::default();
             }
-            // Stop safety is polled rarely, and an outdated "yes" could cause an outage.
-            if view.zones != self.view.zones || view.live_copies != self.view.live_copies {
-                self.details.safety = None;
-                self.health_changes += 1;
-            }
-        } else if count_reachable(&seen) < count_reachable(self.nodes.iter().map(|node| &node.view))
-        {
-            self.details.safety = None; // It may have been computed before the failure.
+        }
+        // Stop safety is polled rarely, and an outdated "yes" could cause an outage.
+        let has_moved = (view.sparse || self.view.sparse)
+            && (view.zones != self.view.zones || view.live_copies != self.view.live_copies);
+        if has_moved || !list_stop_conditions(&view).eq(list_stop_conditions(&self.view)) {
+            self.details.safety = None;
+            self.health_changes += 1;
         }
         self.counters.retain(|uid, _| members.contains(uid));
         self.lags.retain(|uid, _| members.contains(uid));
@@ -336,28 +339,13 @@ impl Node {
         proto::health::describe(self.view.sickness())
     }
 
-    /// Returns the severity of the node's worst known condition.
+    /// Returns the severity of the node's worst condition. A node that is down stands out as critical,
+    /// even if the cluster is only degraded.
     pub fn severity(&self) -> Severity {
-        let state = match self.state() {
-            NodeState::Up
-                if self.has_lost_data()
-                    || self.is_disk_full()
-                    || self.is_clock_skewed()
-                    || self.sickness().is_some() =>
-            {
-                Severity::Warn
-            }
-            NodeState::Up => Severity::Ok,
+        match self.state() {
             NodeState::Down => Severity::Critical,
-            NodeState::Suspect => Severity::Warn,
-            NodeState::Unknown | NodeState::Unspecified => Severity::Unknown,
-        };
-        let ring = if self.ring_differs { Severity::Warn } else { Severity::Ok };
-        let records = match &self.view.stats {
-            Some(stats) if stats.bad_records > 0 => Severity::Warn,
-            _ => Severity::Ok,
-        };
-        state.max(ring).max(records).max(self.share_severity()).max(self.disk_severity())
+            _ => Severity::from_proto(self.view.level()),
+        }
     }
 
     /// Returns the node's share of all placement tables.
@@ -458,6 +446,13 @@ pub fn reported_severity(view: &ClusterView, partition: usize) -> Option<Severit
     Some(Severity::from_proto(level.unwrap_or_default()))
 }
 
+/// Returns the codes and subjects of the conditions that affect which nodes are safe to stop.
+fn list_stop_conditions(view: &ClusterView) -> impl Iterator<Item = (&String, &[String], u32)> {
+    let conditions = view.health.iter().flat_map(|health| &health.conditions);
+    let relevant = conditions.filter(|it| it.stop_effect() != StopEffect::Unspecified);
+    relevant.map(|condition| (&condition.code, &condition.subjects[..], condition.subject_count))
+}
+
 /// Computes the cluster-wide gauges.
 fn compute_gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
     let lags = nodes.iter().filter_map(|node| node.lag().age(view.observed_at_ms));
@@ -482,10 +477,6 @@ fn compute_gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
 
 fn find_default_keyspace(view: &ClusterView) -> Option<&KeyspaceView> {
     view.keyspaces.iter().find(|view| view.keyspace.as_ref().is_some_and(|k| k.name == "default"))
-}
-
-fn count_reachable<'a>(nodes: impl IntoIterator<Item = &'a NodeView>) -> usize {
-    nodes.into_iter().filter(|node| node.state() == NodeState::Up && !node.suspect).count()
 }
 
 fn node_uid(node: &NodeView) -> Uid {
@@ -529,18 +520,14 @@ mod tests {
             let state = NodeState::Up.into();
             let seen = NodeView { stats: Some(stats), state, ..Default::default() };
             let node = Node::new(seen, None, &ClusterView::default());
-            (node.disk_percent(), node.disk_severity(), node.severity())
+            (node.disk_percent(), node.disk_severity())
         };
-        assert_eq!(of(310, false), (Some(69), Severity::Ok, Severity::Ok));
-        assert_eq!(of(309, false), (Some(70), Severity::Warn, Severity::Warn));
-        assert_eq!(
-            of(500, true),
-            (Some(50), Severity::Warn, Severity::Warn),
-            "the node rejects writes"
-        );
+        assert_eq!(of(310, false), (Some(69), Severity::Ok));
+        assert_eq!(of(309, false), (Some(70), Severity::Warn));
+        assert_eq!(of(500, true), (Some(50), Severity::Warn), "the node rejects writes");
         assert_eq!(
             of(10, false),
-            (Some(99), Severity::Warn, Severity::Warn),
+            (Some(99), Severity::Warn),
             "the node is configured to keep accepting writes"
         );
     }

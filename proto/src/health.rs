@@ -25,6 +25,10 @@ impl Thresholds {
     }
 }
 
+/// The time after which a failed link is reported to all members. Until then, the node at its other
+/// end may yet be declared down, which would explain the failure.
+pub const LINK_DOWN_MS: u64 = 10_000;
+
 /// The thresholds for the age of the oldest write that a replica is missing, in milliseconds.
 pub const LAG_MS: Thresholds = Thresholds { warning: 10_000, critical: 60_000 };
 

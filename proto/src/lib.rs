@@ -14,6 +14,7 @@
 //! - [`profile`] reads the connection profiles of kvctl and kvtop.
 //! - [`mod@file`] writes output files at user-supplied paths.
 //! - [`histogram`] defines the buckets of latency histograms.
+//! - [`lag`] classifies the lag that a node reports.
 //! - [`op`] computes the progress of a cluster operation.
 //! - [`mod@env`] parses command-line arguments and environment variables.
 //! - [`ttl`] parses and formats TTLs.
@@ -35,6 +36,7 @@ pub mod file;
 pub mod format;
 pub mod health;
 pub mod histogram;
+pub mod lag;
 mod legacy;
 pub mod natural;
 pub mod op;
@@ -52,7 +54,7 @@ pub mod window;
 
 pub use proto_base::{
     KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, collection, context,
-    duration, session, token, ttl, value_type,
+    duration, prose, session, token, ttl, value_type,
 };
 
 /// Messages, clients and servers of package `kvd.v1`.

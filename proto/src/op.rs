@@ -3,6 +3,9 @@
 use crate::legacy;
 use crate::v1::{Op, OpState, OpSummary};
 
+/// The value of `Stuck.step` while a change waits for a majority of the nodes.
+pub const STEP_DECIDE: &str = "decide";
+
 /// Returns whether the operation is done or cancelled.
 pub fn is_over(op: &Op) -> bool {
     matches!(op.state(), OpState::Done | OpState::Cancelled)

@@ -34,6 +34,7 @@ pub mod mirror;
 pub mod net;
 pub mod pki;
 pub mod process;
+pub mod promtool;
 pub mod readme;
 pub mod redis;
 pub mod register_client;

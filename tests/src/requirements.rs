@@ -84,6 +84,10 @@ pub const LOCALHOST: Requirement = Requirement {
 pub const CURL: Requirement =
     Requirement { name: "an HTTP client", probe: || require_tools(&["curl"]) };
 
+/// Requires the `promtool` program. See [`crate::promtool`].
+pub const PROMTOOL: Requirement =
+    Requirement { name: "an evaluator of alerting rules", probe: || require_tools(&["promtool"]) };
+
 /// Requires the `script` program.
 pub const SCRIPT: Requirement =
     Requirement { name: "a pseudo-terminal", probe: || require_tools(&["script"]) };

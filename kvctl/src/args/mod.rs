@@ -319,9 +319,11 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:\n  kvctl version\n  kvctl version -o json")]
     Version,
     /// Show help for a command, or list the exit codes
-    #[command(after_help = "Examples:\n  kvctl help put\n  kvctl help exit-codes")]
+    #[command(
+        after_help = "Examples:\n  kvctl help put\n  kvctl help exit-codes\n  kvctl help NODE_DOWN"
+    )]
     Help {
-        /// Help topic: a command such as `nodes list`, or `exit-codes`
+        /// Help topic: a command such as `nodes list`, `exit-codes`, `conditions`, or the code of a condition
         topic: Vec<String>,
     },
 }

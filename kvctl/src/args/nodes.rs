@@ -124,7 +124,7 @@ pub(crate) struct ListNodesArgs {
     /// List only nodes in this zone
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
-    /// List only nodes that are not up, are drained, have a full disk or have lost data
+    /// List only nodes that have a condition other than a notice; see `kvctl help conditions`
     #[arg(long)]
     pub unhealthy: bool,
     /// Maximum number of nodes [default: all, or 100 in a table of a sparse cluster]

@@ -5,6 +5,7 @@ use super::{ModeArg, parse_member};
 use crate::args::rule::{Rule, parse_rule};
 use crate::args::units::{parse_rate, parse_ratio};
 use clap::{Args, Subcommand, ValueEnum};
+use kvd_conditions::Kind;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -460,7 +461,7 @@ pub(crate) enum OpsCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Exits 0 if every rule holds, and 11 otherwise. Rules:
-  healthy              the overall cluster health is ok
+  healthy              every condition is a notice or is ignored
   ring-agreed          all live nodes report the same layout version
   margin>=N            every key can lose N more replicas and still meet R and W
   lag<TIME             no node is missing a write older than TIME
@@ -483,14 +484,32 @@ Exits 0 if every rule holds, and 11 otherwise. Rules:
 Examples:
   kvctl check
   kvctl check --require 'healthy,no-ops,lag<10s'
+  kvctl check --ignore HOT_KEY,NODE_DRAINED
   kvctl check --require safe-to-stop:n4 --wait --timeout 10m && ssh n4 systemctl restart kvd")]
 pub(crate) struct CheckArgs {
     /// Comma-separated health rules that the cluster must satisfy
     #[arg(long, value_name = "RULE,…", value_delimiter = ',', default_value = "healthy", value_parser = parse_rule)]
     pub require: Vec<Rule>,
+    /// Comma-separated conditions that the rule `healthy` accepts; see `kvctl help conditions`
+    #[arg(long, value_name = "CODE,…", value_delimiter = ',', value_parser = parse_ignored_condition)]
+    pub ignore: Vec<Kind>,
     /// Repeat the check until the cluster satisfies all rules or --timeout expires
     #[arg(long)]
     pub wait: bool,
+}
+
+fn parse_ignored_condition(code: &str) -> Result<Kind, String> {
+    match Kind::from_code(code) {
+        None => {
+            Err("no condition has this code; to list the codes, run: kvctl help conditions".into())
+        }
+        Some(Kind::NodeStateUnknown | Kind::NodeSuspect | Kind::NodeBlank | Kind::Unclassified) => {
+            Err("this condition means that the cluster's health is not known yet, so it cannot be \
+                 ignored; use --wait to wait for it to clear"
+                .into())
+        }
+        Some(kind) => Ok(kind),
+    }
 }
 
 fn parse_op_id(text: &str) -> Result<String, String> {

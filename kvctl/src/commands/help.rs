@@ -1,4 +1,4 @@
-//! `help`: prints the help for a command, or the list of exit codes.
+//! `help`: prints the help for a command, the exit codes, or the health conditions.
 
 use crate::args::translate::translate;
 use crate::config::{Settings, StreamProperties};
@@ -8,10 +8,15 @@ use crate::help_groups::build_command_for_help;
 use crate::output;
 use crate::output::table::Table;
 use clap::Command;
+use kvd_conditions::{Definition, Kind, level_name, rank_level};
+use proto::v1::StopEffect;
+use std::cmp::Reverse;
 
 pub(crate) fn run(settings: &Settings, topic: &[String]) -> Result<Exit, Failure> {
     let text = match topic {
         [only] if only == "exit-codes" => format_exit_codes(settings.stdout),
+        [only] if only == "conditions" => format_conditions(settings.stdout),
+        [code] if let Some(kind) = Kind::from_code(code) => explain_condition(kind.definition()),
         path => find_command(path)?.render_long_help().to_string(),
     };
     output::write(text.as_bytes())?;
@@ -26,6 +31,36 @@ fn format_exit_codes(stdout: StreamProperties) -> String {
     table.render(false, stdout)
 }
 
+fn format_conditions(stdout: StreamProperties) -> String {
+    let mut definitions = Vec::from_iter(Kind::ALL.iter().map(|kind| kind.definition()));
+    definitions.sort_by_key(|it| (Reverse(rank_level(it.level)), it.code));
+    let mut table = Table::new(&["CODE", "LEVEL", "MEANING"]);
+    for Definition { code, level, meaning, .. } in definitions {
+        table.add_row(vec![(*code).into(), level_name(*level).into(), (*meaning).into()]);
+    }
+    table.render(false, stdout)
+}
+
+fn explain_condition(definition: &Definition) -> String {
+    let Definition { code, level, stop_effect, alert, meaning, remedy, page, .. } = *definition;
+    let stopping = match stop_effect {
+        StopEffect::Unspecified => "The condition does not affect which nodes are safe to stop.",
+        StopEffect::WeakensQuorums => {
+            "Some quorums cannot rely on the affected nodes, so other nodes may not be safe to stop."
+        }
+        StopEffect::CountsAsStopped => {
+            "The affected nodes count as stopped, so other nodes may not be safe to stop."
+        }
+        StopEffect::KeepRunning => "The affected nodes are not safe to stop.",
+    };
+    format!(
+        "{code} ({})\n\n{meaning}\n\nRemedy:    {remedy}\nStopping:  {stopping}\nAlert:     {}\n\
+         Manual:    docs/{page}\n",
+        level_name(level),
+        alert.rule().unwrap_or("none"),
+    )
+}
+
 /// Returns the definition of a command such as `nodes add`, or of the top-level command if `path`
 /// is empty.
 pub(super) fn find_command(path: &[String]) -> Result<Command, Failure> {
@@ -38,7 +73,7 @@ pub(super) fn find_command(path: &[String]) -> Result<Command, Failure> {
     for name in &args[1..args.len() - 1] {
         command = command.find_subcommand(name).ok_or_else(|| {
             Failure::usage(format!("unknown help topic: {}", path.join(" ")))
-                .advice("kvctl help\nkvctl help exit-codes")
+                .advice("kvctl help\nkvctl help exit-codes\nkvctl help conditions")
         })?;
     }
     Ok(command.clone())

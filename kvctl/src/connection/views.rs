@@ -1,7 +1,7 @@
 //! Fetches cluster views. A node of a sparse cluster polls every node that it returns, so each
 //! command requests the smallest view that it needs.
 
-use super::{Connection, RetryPolicy, Route, blank_node_status, call_error, sort_view_by_name};
+use super::{Connection, RetryPolicy, Route, blank_node_status, call_error, normalize_view};
 use crate::error::Failure;
 use futures_util::FutureExt;
 use kvd_client::cluster::{Attempt, Call, Link};
@@ -109,7 +109,7 @@ impl Connection {
         if let Some(link) = self.cluster.seed() {
             self.endpoints.bind_to_cluster(&view, link.endpoint());
         }
-        sort_view_by_name(&mut view);
+        normalize_view(&mut view);
         self.is_full_mesh.store(!view.sparse, Ordering::Relaxed);
         if has_all_nodes(&view) {
             self.cache_seeds(&view);
@@ -154,7 +154,9 @@ pub(crate) fn has_all_nodes(view: &ClusterView) -> bool {
 /// Combines the nodes of both views with the cluster-wide fields of the later one.
 pub(crate) fn append_page(mut earlier: ClusterView, mut later: ClusterView) -> ClusterView {
     earlier.nodes.append(&mut later.nodes);
-    ClusterView { nodes: earlier.nodes, ..later }
+    let mut view = ClusterView { nodes: earlier.nodes, ..later };
+    kvd_conditions::complete(&mut view);
+    view
 }
 
 /// Makes `layout_agreed` refer to the nodes in the view. In a sparse cluster, the server knows the

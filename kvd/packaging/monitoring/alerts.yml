@@ -3,6 +3,28 @@
 groups:
   - name: kvd
     rules:
+      # The next three rules cover the conditions in docs/reference/conditions.md. They are not evaluated per
+      # instance, because a node in a crash loop is scraped only intermittently.
+      - alert: KvdConditionCritical
+        expr: max by (job, namespace, code) (kvd_condition{urgency="critical"})
+        for: 1m
+        labels: { severity: critical }
+        annotations: &condition
+          summary: >-
+            {{ $labels.code }} is active
+            {{- range $index, $node := query (printf "topk(5, kvd_condition{job='%s',namespace='%s',code='%s',local='true'})" $labels.job $labels.namespace $labels.code) | sortByLabel "instance" }}
+            {{- if $index }},{{ else }} on{{ end }} {{ $node.Labels.instance }}{{ end }}
+          description: "Run kvctl status for the details, and kvctl help {{ $labels.code }} for the remedy."
+      - alert: KvdConditionWarning
+        expr: max by (job, namespace, code) (kvd_condition{urgency="warning"})
+        for: 30s
+        labels: { severity: warning }
+        annotations: *condition
+      - alert: KvdConditionLasting
+        expr: max by (job, namespace, code) (kvd_condition{urgency="lasting"})
+        for: 10m
+        labels: { severity: warning }
+        annotations: *condition
       - alert: KvdNodeDown
         expr: up{job="kvd"} == 0
         for: 2m
@@ -18,41 +40,6 @@ groups:
         annotations:
           summary: "Most nodes report that {{ $labels.peer }} is down"
           description: "kvctl status"
-      - alert: KvdNodeOut
-        expr: max by (job, namespace) (kvd_nodes_out) > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "A node is marked out, and blocks tombstone collection until it returns or is removed"
-          description: "kvctl status"
-      - alert: KvdRereplicationBlocked
-        expr: max by (job, namespace) (kvd_rereplication_blocked) > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "A guard prevents automatic re-replication"
-          description: "kvctl status"
-      - alert: KvdNodeEmpty
-        expr: kvd_needs_replacement == 1
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} runs at a member's address with an empty data directory"
-          description: "Start the member with its original volume. If that has been lost, run: kvctl nodes replace NODE --dead --with NODE=HOST:PORT"
-      - alert: KvdDuplicateNode
-        expr: max by (job, namespace) (kvd_duplicate_nodes) > 0
-        for: 30s
-        labels: { severity: warning }
-        annotations:
-          summary: "A process at another address claims the identity of a member"
-          description: "kvctl events"
-      - alert: KvdQuarantinedValues
-        expr: kvd_quarantine_bytes > 0
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has quarantined values that may have been deleted"
-          description: "Review the files in DATA_DIR/quarantine, load any values that you need, and delete the files."
       - alert: KvdNodeNotReady
         expr: kvd_ready == 0
         for: 15m
@@ -60,13 +47,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running but not ready"
           description: "GET /readyz on the node returns the reason."
-      - alert: KvdRequestsCannotBeServed
-        expr: max by (job, namespace) (kvd_cluster_level) >= 3
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "Requests are failing because some partitions have too few live replicas"
-          description: "kvctl status"
       - alert: KvdRequestsFail
         expr: >-
           sum by (job, namespace) (rate(kvd_requests_total{code=~"QUORUM_UNMET|STORAGE_FAILED|INTERNAL|OVERLOADED"}[5m]))
@@ -89,17 +69,6 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "p99 latency of {{ $labels.kind }} requests is {{ $value | humanizeDuration }}"
-      - alert: KvdDiskFillsUp
-        expr: kvd_disk_free_bytes / kvd_disk_bytes < 0.15
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has only {{ $value | humanizePercentage }} of its disk space free"
-      - alert: KvdDiskFull
-        expr: kvd_disk_full == 1
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} is rejecting puts because its disk is full"
       - alert: KvdBehind
         expr: kvd_lag_seconds > 900
         for: 5m
@@ -107,13 +76,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a replication lag of {{ $value | humanizeDuration }}"
           description: "Run kvctl status and kvctl hints list to find the cause."
-      - alert: KvdRegionUnreachable
-        expr: min by (job, namespace, region) (kvd_region_nodes_up) == 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "Some nodes cannot reach region {{ $labels.region }}"
-          description: "kvctl regions list"
       - alert: KvdRegionBehind
         expr: max by (job, namespace, region) (kvd_region_lag_seconds) > 300
         for: 5m
@@ -128,39 +90,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost data and has not caught up"
           description: "kvctl repair status"
-      - alert: KvdNodeSick
-        expr: kvd_sick == 1
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} is sick: {{ $labels.cause }}"
-          description: "kvctl status"
-      - alert: KvdClockSkew
-        expr: abs(kvd_clock_offset_seconds) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "The system clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
-          description: "kvctl status"
-      - alert: KvdDamagedRecords
-        expr: increase(kvd_damaged_records_total[1h]) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has detected corrupt records; check its disk"
-          description: "kvctl scrub status"
-      - alert: KvdKeysLost
-        expr: max by (job, namespace) (kvd_lost_keys) > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "At least {{ $value }} keys are lost on every replica; restore, overwrite or delete them"
-          description: "kvctl lost-keys"
-      - alert: KvdMovesStuck
-        expr: kvd_moves_stuck == 1
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "Rebalancing is stalled on {{ $labels.instance }}"
-          description: "kvctl ops list"
       - alert: KvdCertificateEnds
         # A short-lived certificate is overdue only in the last quarter of its lifetime.
         expr: >-
@@ -169,13 +98,6 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The TLS certificate chain of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "kvctl certs list"
-      - alert: KvdTrustDiffers
-        expr: max by (job, namespace, file) (kvd_trust_differing_nodes) > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Nodes have loaded different {{ $labels.file }} files, so a revoked credential may still work"
           description: "kvctl certs list"
       - alert: KvdBackupOverdue
         expr: time() - max by (job, namespace, keyspace) (kvd_keyspace_backup_timestamp_seconds) > 36 * 3600

@@ -53,7 +53,7 @@ pub(super) async fn admit<'a>(
         if permission == Permission::Read { errors::into_read_failure(failure) } else { failure }
     };
     let reject = |failure: Failure| {
-        node.stats.count_failure(&failure);
+        node.stats.record_overload(&failure);
         map_read_failure(failure)
     };
     let flow = Flow::new(

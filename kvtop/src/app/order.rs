@@ -105,7 +105,13 @@ impl App {
             Screen::Ring => node.imbalance_rank(),
             // Do not sort by latency: it changes constantly, and the rows would keep moving.
             Screen::Requests => (u8::from(node.is_failing()), 0),
-            _ => (node.severity() as u8, node.is_joining_or_leaving().into()),
+            _ => {
+                let has_warning = node.share_severity().max(node.disk_severity()) > Severity::Ok;
+                (
+                    node.severity() as u8,
+                    2 * u64::from(has_warning) + u64::from(node.is_joining_or_leaving()),
+                )
+            }
         };
         let by_name = |a: &Node, b: &Node| natural::order(&a.view.name, &b.view.name);
         let compare = |a: &Node, b: &Node| -> Ordering {

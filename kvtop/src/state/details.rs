@@ -134,7 +134,9 @@ impl Cluster {
     }
 
     /// Stores the report of which nodes can be stopped safely.
-    pub fn set_safety(&mut self, reply: SafetyReply, now: Millis) {
+    pub fn set_safety(&mut self, mut reply: SafetyReply, now: Millis) {
+        let nodes = self.nodes.iter().map(|node| &node.view);
+        kvd_conditions::restrict_each_stop(&self.view, nodes, &mut reply.nodes);
         let nodes = reply.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
         self.details.safety = Some((nodes, now));
     }

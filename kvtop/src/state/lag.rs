@@ -2,7 +2,7 @@
 
 use super::{Millis, Node, Severity};
 use proto::health;
-use proto::v1::{Membership, NodeState};
+use proto::lag::Lag;
 use std::collections::VecDeque;
 
 /// The time window for computing the rate at which a node's backlog of missing writes drains. The
@@ -21,70 +21,6 @@ const DRAIN_GAP_MAX: Millis = 180_000;
 /// Maximum number of samples kept for computing the backlog drain rate. The oldest sample is
 /// dropped first.
 const SAMPLES_MAX: usize = 64;
-
-/// A node's replica lag, measured by the oldest write that the node is known to be missing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lag {
-    /// The lag is unknown, for example because a node ran out of hint storage.
-    Unknown,
-    /// The nodes that responded know of no missing writes, but a node that may hold hints did not
-    /// respond.
-    NoneReported,
-    /// The node is not missing any writes, and every node that could hold hints for it responded.
-    InSync,
-    /// The node is missing writes. `at_ms` is the timestamp of the oldest write known to be
-    /// missing, on the connected node's clock. If `more` is `true`, the information is incomplete
-    /// and older writes may also be missing.
-    Since { at_ms: Millis, more: bool },
-}
-
-impl Lag {
-    pub(super) fn from_proto(lag: Option<&proto::v1::Lag>) -> Self {
-        let Some(lag) = lag else { return Self::Unknown };
-        let more = lag.more || !lag.unheard.is_empty();
-        match lag.since_ms {
-            0 if lag.more => Self::Unknown,
-            0 if more => Self::NoneReported,
-            0 => Self::InSync,
-            at_ms => Self::Since { at_ms, more },
-        }
-    }
-
-    /// Returns the lag of one replica of a partition.
-    pub fn from_replica(replica: &proto::v1::ReplicaView) -> Self {
-        match (replica.since_ms, replica.known) {
-            (0, false) if replica.lacks_only_reports => Self::NoneReported,
-            (0, false) => Self::Unknown,
-            (0, true) => Self::InSync,
-            (at_ms, known) => Self::Since { at_ms, more: !known },
-        }
-    }
-
-    /// Returns the age of the oldest missing write, where `now` is the time on the connected node's
-    /// clock. Returns 0 if no writes are known to be missing, and `None` if the lag is unknown.
-    pub fn age(self, now: Millis) -> Option<Millis> {
-        match self {
-            Self::Unknown => None,
-            Self::InSync | Self::NoneReported => Some(0),
-            Self::Since { at_ms, .. } => Some(now.saturating_sub(at_ms)),
-        }
-    }
-
-    pub fn severity(self, now: Millis) -> Severity {
-        let level = self.age(now).map(|age| health::LAG_MS.classify(age));
-        level.map_or(Severity::Unknown, Severity::from_proto)
-    }
-
-    /// Returns a key for sorting by lag severity. Lagging nodes rank highest, ordered by the length
-    /// of their lag. Nodes with unknown lag rank next, and nodes that are in sync rank lowest.
-    pub fn rank(self, now: Millis) -> (u8, Millis) {
-        match self {
-            Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
-            Self::Unknown | Self::NoneReported => (1, 0),
-            Self::InSync => (0, 0),
-        }
-    }
-}
 
 /// The recent size of one node's backlog.
 #[derive(Clone, Debug, Default)]
@@ -131,17 +67,7 @@ impl LagHistory {
 impl Node {
     /// Returns the node's replica lag.
     pub fn lag(&self) -> Lag {
-        // Older releases count only hints, which do not cover a transfer or a recovery.
-        let is_incomplete = self.membership() == Membership::Joining
-            && self.view.stats.as_ref().is_some_and(|stats| stats.resources.is_none());
-        match Lag::from_proto(self.view.lag.as_ref()) {
-            Lag::InSync | Lag::NoneReported if is_incomplete || self.has_lost_data() => {
-                Lag::Unknown
-            }
-            // Hints for a suspect node are written only after the requests to it have timed out.
-            Lag::InSync if self.state() == NodeState::Suspect => Lag::NoneReported,
-            lag => lag,
-        }
+        Lag::from_node(&self.view)
     }
 
     /// Returns the time at which anti-entropy last verified that the node was in sync, if known.
@@ -184,18 +110,6 @@ mod tests {
     fn make_lag_report(keys: u64, since_ms: Millis, unresponsive: &[&str]) -> proto::v1::Lag {
         let unresponsive = unresponsive.iter().map(|name| (*name).to_owned()).collect();
         proto::v1::Lag { since_ms, keys, unheard: unresponsive, ..Default::default() }
-    }
-
-    #[test]
-    fn lag_is_zero_only_if_all_nodes_responded() {
-        assert_eq!(Lag::from_proto(None), Lag::Unknown);
-        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &["n2"]))), Lag::NoneReported);
-        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &[]))), Lag::InSync);
-        let since = Lag::from_proto(Some(&make_lag_report(4, 1_000, &["n2"])));
-        assert_eq!(since, Lag::Since { at_ms: 1_000, more: true });
-        assert_eq!((since.age(13_000), since.severity(13_000)), (Some(12_000), Severity::Warn));
-        assert!(since.rank(2_000) > Lag::Unknown.rank(2_000));
-        assert!(Lag::Unknown.rank(0) > Lag::InSync.rank(0));
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub mod buckets;
 pub mod collection;
 pub mod context;
 pub mod duration;
+pub mod prose;
 pub mod session;
 pub mod shutdown;
 pub mod token;

@@ -8,7 +8,6 @@ use std::process::Command;
 use tests::WAIT_TIMEOUT;
 use tests::http::send_request;
 use tests::process::{Cluster, reserve_address, run_ok, to_string_lossy};
-use tests::requirements::{Requirement, require_optional_tool};
 use tests::sources::{read_workspace_file, workspace_root};
 
 /// Scrapes `/metrics` and returns the sample values. Each map key is the exported metric name,
@@ -105,9 +104,6 @@ fn docs_alerts_and_dashboard_match_the_exported_metrics() {
     }
 }
 
-const PROMTOOL: Requirement =
-    Requirement { name: "Prometheus", probe: || require_optional_tool("promtool") };
-
 #[test(needs(PROMTOOL))]
 fn prometheus_accepts_the_alert_rules() {
     let rules = workspace_root().join("kvd/packaging/monitoring/alerts.yml");
@@ -181,18 +177,62 @@ fn short_lived_certificate_raises_an_alert_only_if_its_renewal_is_overdue() {
 
 /// Runs a promtool unit test of the alerting rules.
 fn run_rule_test(test: serde_json::Value) {
-    let test = serde_json::json!({
-        "rule_files": [workspace_root().join("kvd/packaging/monitoring/alerts.yml")],
-        "evaluation_interval": "1h",
-        "tests": [test],
+    tests::promtool::run_rule_test("1h", &test).unwrap_or_else(|output| panic!("{output}"));
+}
+
+#[test(needs(PROMTOOL))]
+fn condition_alert_names_the_affected_nodes_of_its_own_cluster() {
+    let series = |namespace: &str, instance: &str, is_local: bool| {
+        let series = format!(
+            r#"kvd_condition{{job="kvd",namespace="{namespace}",instance="{instance}",code="DISK_FULL",level="degraded",urgency="critical",local="{is_local}"}}"#
+        );
+        serde_json::json!({ "series": series, "values": "2x3" })
+    };
+    let alert = |namespace: &str, summary: &str| {
+        serde_json::json!({
+            "exp_labels": { "job": "kvd", "namespace": namespace, "code": "DISK_FULL", "severity": "critical" },
+            "exp_annotations": {
+                "summary": summary,
+                "description": "Run kvctl status for the details, and kvctl help DISK_FULL for the remedy.",
+            },
+        })
+    };
+    let alerts = [alert("a", "DISK_FULL is active on n1, n3"), alert("b", "DISK_FULL is active")];
+    run_rule_test(serde_json::json!({
+        "interval": "1h",
+        "input_series": [series("a", "n1", true), series("a", "n2", false), series("a", "n3", true), series("b", "n4", false)],
+        "alert_rule_test": [{ "alertname": "KvdConditionCritical", "eval_time": "2h", "exp_alerts": alerts }],
+    }));
+}
+
+/// Without the filters, a panel would add up the nodes of every cluster, or even other programs.
+#[test(needs(PROMTOOL))]
+fn every_dashboard_query_selects_one_cluster() {
+    let dashboard = read_workspace_file("kvd/packaging/monitoring/dashboard.json");
+    let dashboard: serde_json::Value = serde_json::from_str(&dashboard).unwrap();
+    let variables = dashboard["templating"]["list"].as_array().unwrap();
+    assert_eq!(
+        Vec::from_iter(variables.iter().map(|it| &it["name"])),
+        ["datasource", "job", "namespace"]
+    );
+
+    let panels = dashboard["panels"].as_array().unwrap();
+    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
+    let queries = Vec::from_iter(targets.map(|target| target["expr"].as_str().unwrap()));
+    assert!(queries.len() > 20);
+    for query in &queries {
+        let selectors = query.matches("kvd_").count() + query.matches("process_").count();
+        assert_eq!(
+            query.matches(r#"{job="$job",namespace="$namespace""#).count(),
+            selectors,
+            "{query}"
+        );
+    }
+    // promtool rejects a query that does not parse.
+    let tests = queries.iter().map(|query| {
+        serde_json::json!({ "expr": query.replace("$__rate_interval", "5m"), "exp_samples": [] })
     });
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, test.to_string()).unwrap();
-    let output =
-        Command::new("promtool").args(["test", "rules"]).arg(file.path()).output().unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        to_string_lossy(&[output.stdout, output.stderr].concat())
+    run_rule_test(
+        serde_json::json!({ "interval": "1h", "promql_expr_test": Vec::from_iter(tests) }),
     );
 }

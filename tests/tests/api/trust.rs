@@ -49,7 +49,7 @@ fn node_with_a_revoked_token_or_an_old_ca_is_reported() {
         _ => tokens.configure(node),
     });
     let status = || to_string_lossy(&run(cluster.kvctl(&["status", "-o", "json"])).stdout);
-    let warning = "all 3 nodes up; trusted CAs differ on n3; access rules differ on n3";
+    let warning = "trusted CAs differ on n3; access rules differ on n3";
     let reload = run(cluster.kvctl(&["certs", "reload"]));
     assert_exit_code(&reload, 12);
     eventually("status to report the differences", || status().contains(warning).then_some(()));

@@ -322,8 +322,11 @@ fn rolling_restart_upgrades_the_previous_release() {
     let mut cluster = Cluster::start_with(3, |node| node.program = Some(old_release_path()));
     run_ok(cluster.kvctl(&["nodes", "drain", "n1", "--yes"]));
     assert_exit_code(&run(restart_via(&cluster, 2, &["n2", "--dry-run"], "false")), 11);
-    cluster.nodes.iter_mut().for_each(|node| node.program = None);
-    let (output, restarted) = supervise(&mut cluster, &["--all"], REQUEST);
-    assert_exit_code(&output, 0);
-    assert_eq!(restarted, "n1 n2 n3");
+    // The first restart keeps the previous release, and the second upgrades it.
+    for _ in 0..2 {
+        let (output, restarted) = supervise(&mut cluster, &["--all"], REQUEST);
+        assert_exit_code(&output, 0);
+        assert_eq!(restarted, "n1 n2 n3");
+        cluster.nodes.iter_mut().for_each(|node| node.program = None);
+    }
 }

@@ -2,8 +2,10 @@
 //! these tests with `KVD_UPDATE_DOCS=1` to rewrite the pages.
 
 use super::help::{list_commands, read_help};
+use kvd_conditions::{Kind, level_name, rank_level, stop_effect_name};
 use proto::error::{code_name, grpc_code, http_status};
-use proto::v1::{ErrorCode, ErrorDetail};
+use proto::v1::{ErrorCode, ErrorDetail, StopEffect};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tests::http::send_request;
 use tests::process::{Cluster, reserve_address, run_ok, to_string_lossy};
@@ -85,6 +87,27 @@ fn error_reference_is_current() {
     }
     rows.sort();
     check_region("errors.md", "proto/kv.proto", &render_table("Code | Cause | HTTP | gRPC", &rows));
+}
+
+#[test(quick)]
+fn condition_reference_is_current() {
+    let mut definitions = Vec::from_iter(Kind::ALL.iter().map(|kind| kind.definition()));
+    definitions.sort_by_key(|it| (Reverse(rank_level(it.level)), it.code));
+    let rows = definitions.iter().map(|it| {
+        let stopping = match it.stop_effect {
+            StopEffect::Unspecified => String::new(),
+            effect => stop_effect_name(effect).replace('_', " "),
+        };
+        let alert = it.alert.rule().map(|rule| format!("`{rule}`")).unwrap_or_default();
+        let (code, page, level) = (it.code, it.page, level_name(it.level));
+        format!(
+            "[`{code}`](../{page}) | {level} | {} | {} | {stopping} | {alert}",
+            it.meaning, it.remedy
+        )
+    });
+    let table =
+        render_table("Code | Level | Meaning | Remedy | Stopping | Alert", &Vec::from_iter(rows));
+    check_region("conditions.md", "proto/conditions/src/kinds.rs", &table);
 }
 
 /// Checks or updates the region of a page that is marked as generated from `source`.

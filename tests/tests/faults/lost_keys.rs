@@ -85,7 +85,7 @@ fn wait_until_listed(cluster: &Cluster, expected: &BTreeSet<Name>) {
 fn wait_until_reported(cluster: &Cluster) {
     for via in 0..cluster.nodes.len() {
         eventually("the loss to be the only problem", || {
-            let check = run(cluster.kvctl_via(via, &["check"]));
+            let check = run(cluster.kvctl_via(via, &["check", "-o", "json"]));
             let text = to_string_lossy(&check.stdout);
             let is_reported = text.contains("lost on every replica") && !text.contains("lost data");
             (is_reported && text.contains("kvctl lost-keys") && !check.status.success())

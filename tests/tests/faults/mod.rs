@@ -2,6 +2,7 @@
 
 mod alerts;
 mod checkers;
+mod conditions;
 mod damage;
 mod damaged_keys;
 mod data_directory;

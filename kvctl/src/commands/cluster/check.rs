@@ -1,12 +1,13 @@
 //! `check`: evaluates health rules and reports the result through the exit code.
 
+mod health;
 mod placement;
 mod production;
 
 use super::safety;
 use crate::args::CheckArgs;
 use crate::args::rule::Rule;
-use crate::commands::cluster::{fresh_view, lag, nodes};
+use crate::commands::cluster::{conditions, fresh_view, nodes};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::connection::views::count_nodes;
@@ -15,9 +16,11 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
 use crate::poller::Poller;
+use kvd_conditions::{Kind, format_remedy};
 use proto::duration;
 use proto::format::counted;
-use proto::v1::{ClusterView, Level, NodeSafety, NodeState, NodeView, Scope};
+use proto::lag::Lag;
+use proto::v1::{ClusterView, NodeSafety, NodeState, NodeView, Scope, StopEffect};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -76,6 +79,8 @@ pub(super) struct CheckInputs {
     findings: BTreeMap<String, Finding>,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
+    /// The kinds of conditions that the `healthy` rule accepts.
+    ignored: Vec<Kind>,
     /// In a sparse cluster, the first violation of each per-node rule, keyed by rule.
     violations: BTreeMap<String, String>,
 }
@@ -94,9 +99,15 @@ pub(crate) async fn run(
     connection: &Connection,
     args: CheckArgs,
 ) -> Result<Exit, Failure> {
+    if !args.ignore.is_empty() && !args.require.iter().any(|rule| matches!(rule, Rule::Healthy)) {
+        return Err(Failure::usage("--ignore requires the rule `healthy`").why(
+            "the other rules do not evaluate conditions, so the option would have no effect",
+        ));
+    }
     let mut poller = Poller::awaiting_startup(settings.wait_timeout);
     loop {
         let inputs = fetch_inputs(connection, &args.require).await;
+        let inputs = inputs.map(|inputs| CheckInputs { ignored: args.ignore.clone(), ..inputs });
         let inputs = match args.wait {
             true => poller.handle_poll_result(connection, inputs).await?,
             false => Some(inputs?),
@@ -166,7 +177,7 @@ pub(super) async fn fetch_inputs(
             findings.extend(Finding::from_problems(problem, fix).map(|it| (rule.to_string(), it)));
         }
     }
-    Ok(CheckInputs { view, findings, safety, margins, violations })
+    Ok(CheckInputs { view, findings, safety, margins, ignored: Vec::new(), violations })
 }
 
 /// Returns the nodes of the `safe-to-stop` rules, or nothing if another rule needs every node.
@@ -196,8 +207,7 @@ async fn confirm_first_violation(
         (node.state() == NodeState::Up, node.lag.as_ref().is_none_or(|lag| lag.since_ms == 0))
     });
     for node in nodes {
-        let is_known = node.lag.as_ref().is_some_and(lag::is_known);
-        if !is_known || find_violation(view, node, rule).is_some() {
+        if !Lag::from_node(node).is_exact() || find_violation(view, node, rule).is_some() {
             candidates.push(node.name.as_str());
         }
     }
@@ -244,12 +254,10 @@ pub(super) fn evaluate_rules(
 }
 
 fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
-    let next = inputs.view.verdict.as_ref().map_or("", |it| &it.next);
     match rule {
         _ if let Some(finding) = inputs.findings.get(&rule.to_string()) => &finding.fix,
         Rule::Production(_) => "",
-        Rule::Healthy if !next.is_empty() && next != "kvctl doctor" => next,
-        Rule::Healthy => "resolve the conditions that the health summary lists: kvctl status",
+        Rule::Healthy => return health::suggest_fix(&inputs.view, &inputs.ignored),
         Rule::RingAgreed => "find the nodes that use another layout: kvctl ring views",
         Rule::Lag(_) => "start the nodes that are down, and check hint delivery: kvctl hints list",
         Rule::Checked(_) => {
@@ -259,12 +267,7 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
         Rule::SafeToStop(name) if safety::is_unreachable(&inputs.view, name) => {
             "restore the connection to the nodes that are down, or start them: kvctl status"
         }
-        Rule::SafeToStop(_) if inputs.view.nodes.iter().any(|node| node.draining) => {
-            "restart or undrain the drained nodes, and start those that are down: kvctl status"
-        }
-        Rule::SafeToStop(_) if inputs.view.nodes.iter().any(has_fault) => {
-            "repair the sick nodes and the faulty links first: kvctl status"
-        }
+        Rule::SafeToStop(name) if let Some(fix) = suggest_stop_fix(inputs, name) => return fix,
         Rule::Margin(_) | Rule::SafeToStop(_) | Rule::SafeToLose(_) => {
             "start the nodes that are down, or change the replication: kvctl keyspaces list"
         }
@@ -272,9 +275,20 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
     .to_owned()
 }
 
-fn has_fault(node: &NodeView) -> bool {
-    proto::health::describe(node.sickness()).is_some()
-        || node.stats.iter().any(|stats| !stats.link_faults.is_empty())
+/// Returns the remedy for the condition that keeps the node running, or else names the conditions that
+/// weaken its quorums.
+fn suggest_stop_fix(inputs: &CheckInputs, name: &str) -> Option<String> {
+    let conditions = conditions::list(&inputs.view);
+    let safety = inputs.safety.iter().find(|safety| safety.node == name)?;
+    let blocker = conditions.iter().find(|condition| condition.code == safety.blocked_by);
+    if let Some(remedy) = blocker.and_then(|condition| condition.remedy.as_ref()) {
+        return Some(format_remedy(&remedy.text, &remedy.command));
+    }
+    let weakening = conditions.iter().filter(|condition| {
+        matches!(condition.stop_effect(), StopEffect::WeakensQuorums | StopEffect::CountsAsStopped)
+    });
+    let codes = Vec::from_iter(weakening.map(|condition| condition.code.as_str()));
+    (!codes.is_empty()).then(|| format!("resolve {} first: kvctl status", codes.join(", ")))
 }
 
 fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure> {
@@ -293,7 +307,7 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
     }
     Ok(match rule {
         Rule::Production(it) => (true, production::describe_success(*it, view)),
-        Rule::Healthy => check_health(view),
+        Rule::Healthy => health::evaluate(view, &inputs.ignored),
         Rule::RingAgreed => {
             let (agreed, up) = (count_agreeing_nodes(view), count_live_nodes(view));
             (agreed >= up, format!("agreed by {agreed} of {up} live nodes"))
@@ -333,15 +347,6 @@ fn count_live_nodes(view: &ClusterView) -> usize {
 /// Returns the number of live nodes that report the same ring as the connected node.
 fn count_agreeing_nodes(view: &ClusterView) -> usize {
     view.layout_agreed as usize
-}
-
-fn check_health(view: &ClusterView) -> (bool, String) {
-    let verdict = view.verdict.clone().unwrap_or_default();
-    let reason = match verdict.impact.as_str() {
-        "" => verdict.headline.clone(),
-        impact => format!("{}: {impact}", verdict.headline),
-    };
-    (verdict.level() == Level::Ok, reason)
 }
 
 /// Returns an unreachable region that has its own quorums. The reported margins omit such regions.
@@ -407,11 +412,12 @@ fn find_lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> O
     if let Some(problem) = describe_pending_replicas(node) {
         return Some(problem);
     }
-    let known = node.lag.as_ref().is_some_and(lag::is_known);
-    let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);
-    match lag::compute_lag_ms(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
-        Some(age) if age >= limit => Some(format!("lags by {}", duration::format(age))),
-        Some(_) if known => None,
+    let lag = Lag::from_node(node);
+    match lag.age(view.observed_at_ms).map(Duration::from_millis) {
+        Some(age) if age >= limit && lag != Lag::NoneReported => {
+            Some(format!("lags by {}", duration::format(age)))
+        }
+        Some(_) if lag.is_exact() => None,
         _ => Some(match node.lag.as_ref().and_then(|lag| lag.unheard.first()) {
             Some(other) => format!("may be missing writes because {other} has not reported"),
             None => "may be missing writes".to_owned(),
@@ -451,6 +457,9 @@ fn check_safe_to_stop(inputs: &CheckInputs, name: &str) -> Result<(bool, String)
         NodeSafety { down: true, .. } => (true, format!("{name} is already down")),
         NodeSafety { safe: true, .. } => {
             (true, "every partition would still meet R and W".to_owned())
+        }
+        _ if let Some(blocker) = conditions::describe_blocker(&inputs.view, safety) => {
+            (false, blocker)
         }
         _ if safety.partitions == 0 || safety::is_unreachable(&inputs.view, name) => {
             (false, safety::describe_unreachable_node(&inputs.view, name))
@@ -492,28 +501,24 @@ pub(super) fn print_results(
 mod tests {
     use super::*;
     use crate::args::rule::parse_rule;
-    use proto::v1::{Lag, OpSummary, Verdict};
+    use proto::v1::{Lag, OpSummary};
 
     fn make_inputs(node: NodeView) -> CheckInputs {
         let node = NodeView { name: "n1".into(), state: NodeState::Up as i32, ..node };
         let other = NodeView { name: "n2".into(), state: NodeState::Down as i32, ..node.clone() };
-        let view = ClusterView {
+        let mut view = ClusterView {
             nodes: vec![node, other],
             layout_agreed: 1,
             observed_at_ms: 100_000,
-            verdict: Some(Verdict {
-                level: Level::Degraded as i32,
-                headline: "n2 down 12s".into(),
-                impact: "reads ok".into(),
-                next: String::new(),
-            }),
             ..Default::default()
         };
+        kvd_conditions::assess(&mut view, &Default::default());
         CheckInputs {
             findings: BTreeMap::new(),
             view,
             safety: Vec::new(),
             margins: Vec::new(),
+            ignored: Vec::new(),
             violations: BTreeMap::new(),
         }
     }
@@ -532,7 +537,10 @@ mod tests {
     #[test]
     fn health_ring_and_ops_rules_reflect_the_cluster_view() {
         let mut inputs = make_inputs(NodeView::default());
-        assert_eq!(parse_and_evaluate(&inputs, "healthy"), (false, "n2 down 12s: reads ok".into()));
+        assert_eq!(
+            parse_and_evaluate(&inputs, "healthy"),
+            (false, "NODE_DOWN: n2 not seen for 1m40s".into())
+        );
         assert_eq!(
             parse_and_evaluate(&inputs, "ring-agreed"),
             (true, "agreed by 1 of 1 live nodes".into())
@@ -609,6 +617,7 @@ mod tests {
             safe,
             partitions,
             keyspaces: vec!["default".into()],
+            blocked_by: String::new(),
         };
         assert!(!parse_and_evaluate(&inputs, "safe-to-stop:n1").0, "unknown safety must fail");
         inputs.safety = vec![safety(false, false, 7)];

@@ -1,9 +1,10 @@
 //! Describes the changes between two cluster views. An increase in an elapsed time, such as a
 //! node's downtime, does not count as a change.
 
+use super::conditions;
 use super::node_json::{MEMBER, membership_name, state_name};
 use crate::keyspace::mode_name;
-use proto::v1::{ClusterView, Keyspace, Level, NodeState, NodeView, OpSummary, Verdict};
+use proto::v1::{ClusterView, Keyspace, NodeState, NodeView, OpSummary, Verdict};
 
 /// Compares two cluster views and returns one line of text for each change.
 pub(crate) fn describe_changes(
@@ -62,22 +63,21 @@ pub(crate) fn describe_changes(
             (None, None) => None,
         }
     }));
-    let is_same = |old: &Verdict, new: &Verdict| old.level == new.level && old.impact == new.impact;
-    let (old, new) = (before.verdict.clone(), now.verdict.clone().unwrap_or_default());
-    if !is_same(&old.unwrap_or_default(), &new) {
-        lines.push(format_verdict(&new));
+    let health = |view: &ClusterView| {
+        let conditions =
+            conditions::list(view).iter().map(|it| (it.code.clone(), it.subjects.clone()));
+        let verdict = view.verdict.clone().unwrap_or_default();
+        (verdict.level, verdict.impact, Vec::from_iter(conditions))
+    };
+    if health(before) != health(now) {
+        lines.push(format_verdict(&now.verdict.clone().unwrap_or_default()));
     }
     lines
 }
 
 /// Formats a health summary, such as `DEGRADED  n2 down 12s: reads ok, writes ok`.
 pub(crate) fn format_verdict(verdict: &Verdict) -> String {
-    let level = match verdict.level() {
-        Level::Ok => "OK",
-        Level::Degraded => "DEGRADED",
-        Level::Critical => "CRITICAL",
-        Level::Unspecified => "UNKNOWN",
-    };
+    let level = conditions::level_style(verdict.level()).0.to_uppercase();
     let impact = if verdict.impact.is_empty() { "" } else { ": " };
     format!("{level}  {}{impact}{}", verdict.headline, verdict.impact)
 }
@@ -130,6 +130,7 @@ fn describe_op(op: &OpSummary) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::v1::Level;
     use proto::v1::{KeyspaceView, LayoutRef, NodeStats};
 
     fn make_view(nodes: &[(&str, NodeState)]) -> ClusterView {

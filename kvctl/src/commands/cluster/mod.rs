@@ -2,6 +2,7 @@
 
 pub(super) mod check;
 pub(super) mod clients;
+pub(crate) mod conditions;
 pub(super) mod debug;
 mod differences;
 pub(super) mod doctor;

@@ -10,7 +10,7 @@ use crate::default_limit::default_limit;
 use crate::error::Failure;
 use proto::natural;
 use proto::shell::quoted;
-use proto::v1::{ClusterView, NodePage, NodeState, NodeView};
+use proto::v1::{ClusterView, Level, NodePage, NodeState};
 
 /// Default number of rows in the node table of a sparse cluster.
 const TABLE_ROWS: u32 = 100;
@@ -58,22 +58,12 @@ fn retain_selected(view: &mut ClusterView, args: &ListNodesArgs, limit: usize) {
             && args.zone.as_ref().is_none_or(|zone| *zone == node.zone)
             && args.region.as_deref().is_none_or(|it| it == region)
             && args.after.as_ref().is_none_or(|after| natural::order(&node.name, after).is_gt())
-            && (!filters_health || is_unhealthy(node))
+            && (!filters_health || node.level() != Level::Ok)
     });
     if view.nodes.len() > limit {
         view.nodes.truncate(limit);
         view.next_page = view.nodes.last().map(|node| node.name.clone()).unwrap_or_default();
     }
-}
-
-fn is_unhealthy(node: &NodeView) -> bool {
-    proto::health::displayed_state(node) != NodeState::Up
-        || node.draining
-        || proto::health::describe(node.sickness()).is_some()
-        || node
-            .stats
-            .as_ref()
-            .is_some_and(|stats| stats.disk_full || stats.lost_data || stats.clock_offset_ms != 0)
 }
 
 fn filter_to_node_state(filter: NodeStateFilter) -> NodeState {
@@ -103,6 +93,7 @@ mod tests {
     use super::*;
     use crate::args::format::Format;
     use clap::Parser;
+    use proto::v1::NodeView;
 
     #[derive(Parser)]
     struct List {
@@ -131,6 +122,7 @@ mod tests {
         ] {
             let nodes = (1..=11).map(node).collect();
             let mut view = ClusterView { nodes, ..Default::default() };
+            kvd_conditions::complete(&mut view);
             retain_selected(&mut view, &parse(flags), 2);
             assert_eq!(Vec::from_iter(view.nodes.iter().map(|it| it.name.as_str())), expected);
             assert_eq!(view.next_page, next, "{flags}");

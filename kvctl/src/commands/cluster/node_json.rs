@@ -5,6 +5,7 @@ use super::safety::SafeToStop;
 use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::histogram::{dense, quantile};
+use proto::lag::Lag;
 use proto::v1::{Histogram, Membership, NodeState, NodeStats, NodeView, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -23,6 +24,8 @@ pub(crate) struct Node {
     weight: u32,
     state: &'static str,
     membership: &'static str,
+    /// The codes of the node's conditions, worst first.
+    conditions: Vec<String>,
     /// Whether the node rejects client requests, according to its last report.
     draining: bool,
     /// `network`, `process`, `slow_disk`, `stalled_disk` or `hung_disk`. Omitted unless the node is sick.
@@ -195,7 +198,7 @@ impl Node {
     /// relative to `now_ms`.
     pub(crate) fn from_view(node: &NodeView, now_ms: u64) -> Self {
         let lag = node.lag.clone().unwrap_or_default();
-        let lag_known = node.lag.as_ref().is_some_and(lag::is_known);
+        let classified = Lag::from_node(node);
         let hints = node.stats.as_ref().map(sum_hints);
         Self {
             name: node.name.clone(),
@@ -206,6 +209,7 @@ impl Node {
             weight: node.weight,
             state: state_name(proto::health::displayed_state(node)),
             membership: membership_name(node.membership()),
+            conditions: node.conditions.clone(),
             draining: node.draining,
             sickness: proto::health::name(node.sickness()),
             outage: node.outage.as_ref().map(|it| OutageJson {
@@ -225,9 +229,9 @@ impl Node {
             ring: node.layout.as_ref().map(|layout| layout.depth.to_string()),
             layout: node.layout.as_ref().map(|layout| hex(&layout.id)),
             round_trip_us: (node.latency_us > 0).then_some(node.latency_us),
-            lag_ms: lag::compute_lag_ms(lag.since_ms, lag_known, now_ms),
-            lag_known,
-            lag_min_ms: lag::compute_lag_ms(lag.since_ms, node.lag.is_some(), now_ms),
+            lag_ms: lag::to_json_ms(classified, now_ms),
+            lag_known: classified.is_exact(),
+            lag_min_ms: node.lag.as_ref().map(|_| classified.age(now_ms).unwrap_or(0)),
             checked_ms: (lag.checked_at_ms > 0).then(|| now_ms.saturating_sub(lag.checked_at_ms)),
             hints: hints.map(|(count, bytes)| HintTotalsJson {
                 count: count.to_string(),

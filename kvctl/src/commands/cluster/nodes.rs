@@ -18,6 +18,7 @@ use crate::printable::escape_control_chars;
 use proto::duration;
 use proto::format::{hex, share_percent, size};
 use proto::health;
+use proto::lag::Lag;
 use proto::natural;
 use proto::ownership;
 use proto::v1::{ClusterView, Histogram, Level, NodeState, NodeStats, NodeView, SeenBy};
@@ -34,11 +35,15 @@ pub(crate) async fn list(
     sort_nodes(&mut nodes, args.sort);
     let data: Vec<Node> =
         nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
+    let mut table = build_node_table(settings, view.observed_at_ms, &nodes);
+    if args.unhealthy {
+        append_conditions(&mut table, &nodes);
+    }
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.nodes.list/v1", &view, data)
             .with_truncation(!view.next_page.is_empty()),
         heading: String::new(),
-        table: build_node_table(settings, view.observed_at_ms, &nodes),
+        table,
         names: nodes.iter().map(|node| node.name.clone()).collect(),
     };
     answer.print(settings)?;
@@ -122,7 +127,7 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
                 ownership::of(node).share_ratio,
                 ownership::of(node).fair_ratio,
             ),
-            lag::format_node_lag_cell(node.lag.as_ref(), now_ms),
+            lag::format_node_lag_cell(node, now_ms),
             lag::format_verification_cell(last_verified_at_ms(node), now_ms),
             known(stats.map(|stats| stats.keys.to_string())),
             known(stats.and_then(disk_used_percent).map(|used| format!("{used}%")))
@@ -142,6 +147,12 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
     }
     table.append_column_unless_empty("REGION", nodes.iter().map(|it| it.region.clone()).collect());
     table
+}
+
+/// Adds a column with the codes of each node's conditions.
+pub(super) fn append_conditions(table: &mut Table, nodes: &[NodeView]) {
+    let codes = nodes.iter().map(|node| node.conditions.join(",")).collect();
+    table.append_column_unless_empty("CONDITIONS", codes);
 }
 
 /// Formats a node's state as a table cell. The cell also notes whether the node is syncing,
@@ -249,11 +260,8 @@ fn sort_nodes(nodes: &mut [NodeView], order: NodeOrder) {
             ownership::of(b).share_ratio.total_cmp(&ownership::of(a).share_ratio)
         }),
         NodeOrder::Dev => proto::sort::by(nodes, |a, b| far(b).total_cmp(&far(a))),
-        // Known lag comes first, oldest first, then unknown lag, then no lag.
-        NodeOrder::Lag => proto::sort::by_key(nodes, |node| match node.lag.as_ref() {
-            Some(lag) if lag.since_ms > 0 => (0, lag.since_ms),
-            Some(lag) if lag::is_known(lag) => (2, 0),
-            _ => (1, 0),
+        NodeOrder::Lag => proto::sort::by_key(nodes, |node| {
+            std::cmp::Reverse(Lag::from_node(node).rank(u64::MAX))
         }),
         NodeOrder::Keys => proto::sort::by_key(nodes, |node| std::cmp::Reverse(keys(node))),
         NodeOrder::Disk => proto::sort::by_key(nodes, |node| std::cmp::Reverse(disk(node))),
@@ -275,6 +283,9 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     let lasting = format_elapsed(now_ms, node.since_ms);
     field("state age", lasting.unwrap_or_else(|| "?".into()).into());
     field("why", dash_if_empty(&node.why).into());
+    if !node.conditions.is_empty() {
+        field("conditions", node.conditions.join(", ").into());
+    }
     if let Some(outage) = &node.outage {
         field("outage", format!("{} {}", node.name, outage.summary).into());
     }

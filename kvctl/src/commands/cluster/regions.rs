@@ -11,6 +11,7 @@ use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
 use proto::duration;
 use proto::format::size;
+use proto::lag::Lag;
 use proto::v1::{ClusterView, RegionLink, RegionView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -184,7 +185,7 @@ pub(crate) async fn list_links(
                 0 => "not connected".into(),
                 us => duration::format(Duration::from_millis(us.div_ceil(1000))),
             }),
-            format_lag_cell(link.since_ms, link.complete, now_ms),
+            format_lag_cell(Lag::from_oldest_hint(link.since_ms, link.complete), now_ms),
             known(link.hint_keys.to_string()),
             known(size(link.hint_bytes)),
             known(size(link.sent_bytes)),

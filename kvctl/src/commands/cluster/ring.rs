@@ -12,6 +12,7 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
 use proto::format::hex;
+use proto::lag::Lag;
 use proto::natural;
 use proto::v1::{
     self, ClusterView, GetLayoutRequest, GetPartitionsRequest, Keyspace, LayoutView, NodeState,
@@ -195,7 +196,7 @@ impl ReplicaJson {
         Self {
             node: view.node.clone(),
             state: state_name(view.state()),
-            lag_ms: lag::compute_lag_ms(view.since_ms, view.known, now_ms),
+            lag_ms: lag::to_json_ms(Lag::from_replica(view), now_ms),
             lag_known: view.known,
             keys: view.keys.to_string(),
             bytes: view.bytes.to_string(),
@@ -337,18 +338,17 @@ fn format_replica_names(settings: &Settings, view: &PartitionView) -> String {
 /// Formats the name and lag of the replica that is furthest behind, such as `n2 3m12s`. A replica
 /// with unknown lag ranks as further behind than a replica with no lag.
 fn format_worst_lag_cell(view: &PartitionView, now_ms: u64) -> Cell {
-    let age = |replica: &&ReplicaView| match replica.since_ms {
-        0 if replica.known => 0,
-        0 if replica.lacks_only_reports => 1,
-        0 => 2,
-        since => now_ms.saturating_sub(since).saturating_add(3),
+    let lags = view.replicas.iter().map(|replica| (Lag::from_replica(replica), &replica.node));
+    let Some((worst, node)) = lags.max_by_key(|(lag, _)| (lag.rank(now_ms), *lag == Lag::Unknown))
+    else {
+        return "?".into();
     };
-    let Some(worst) = view.replicas.iter().max_by_key(age) else { return "?".into() };
-    if age(&worst) == 1 {
-        return Cell::from("0 or more").with_tsv_text(&format!("{} ?", worst.node));
+    let cell = lag::format_lag_cell(worst, now_ms);
+    match worst {
+        Lag::InSync => cell,
+        Lag::NoneReported => cell.with_tsv_text(&format!("{node} ?")),
+        Lag::Unknown | Lag::Since { .. } => cell.prefixed_with(node),
     }
-    let cell = lag::format_lag_cell(worst.since_ms, worst.known, now_ms);
-    if age(&worst) == 0 { cell } else { cell.prefixed_with(&worst.node) }
 }
 
 fn oldest_verification_ms(view: &PartitionView) -> u64 {

@@ -7,6 +7,7 @@ use crate::error::Failure;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Tone};
 use futures_util::future::join_all;
+use kvd_conditions::{restrict_each_stop, restrict_stop};
 use proto::format::counted;
 use proto::v1::{
     ClusterView, GetSafetyRequest, Mode, NodeSafety, NodeState, NodeView, QuorumMeaning,
@@ -27,6 +28,8 @@ pub(crate) struct SafeToStop {
     ok: Option<bool>,
     blocked_partitions: u32,
     blocked_keyspaces: Vec<String>,
+    /// The code of a condition that makes the stop unsafe regardless of the quorums, if there is one.
+    blocked_by: Option<String>,
 }
 
 impl SafeToStop {
@@ -35,6 +38,7 @@ impl SafeToStop {
             ok: (!safety.down).then_some(safety.safe),
             blocked_partitions: safety.partitions,
             blocked_keyspaces: safety.keyspaces.clone(),
+            blocked_by: Some(safety.blocked_by.clone()).filter(|code| !code.is_empty()),
         }
     }
 }
@@ -74,8 +78,28 @@ impl QuorumGuarantees {
 }
 
 /// Queries the cluster for whether each node can be stopped safely.
-pub(crate) async fn fetch_node_safety(connection: &Connection) -> Result<SafetyReply, Failure> {
-    fetch_safety_report(connection, GetSafetyRequest::default()).await
+pub(crate) async fn fetch_node_safety(
+    connection: &Connection,
+    view: &ClusterView,
+) -> Result<SafetyReply, Failure> {
+    let mut reply = fetch_safety_report(connection, GetSafetyRequest::default()).await?;
+    restrict_each_stop(view, view.nodes.iter(), &mut reply.nodes);
+    Ok(reply)
+}
+
+/// Queries the cluster for whether the named nodes can be stopped at the same time.
+pub(crate) async fn fetch_joint_safety(
+    connection: &Connection,
+    view: &ClusterView,
+    names: &[&str],
+) -> Result<NodeSafety, Failure> {
+    let stop = names.iter().map(|name| (*name).to_owned()).collect();
+    let reply =
+        fetch_safety_report(connection, GetSafetyRequest { stop, ..Default::default() }).await?;
+    let mut safety =
+        reply.together.ok_or_else(|| Failure::internal("the safety report has no result"))?;
+    restrict_stop(view, names, &mut safety);
+    Ok(safety)
 }
 
 /// Like [`fetch_node_safety`], but verifies the result for the selected nodes. Only a request that names
@@ -85,17 +109,14 @@ pub(crate) async fn fetch_verified_safety(
     view: &ClusterView,
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<Vec<NodeSafety>, Failure> {
-    let mut nodes = fetch_node_safety(connection).await?.nodes;
+    let mut nodes = fetch_node_safety(connection, view).await?.nodes;
     for node in nodes.iter_mut().filter(|it| is_selected(&it.node)) {
         let is_down = node.down || is_unreachable(view, &node.node);
         if !(is_down || (view.sparse && node.safe)) {
             continue;
         }
-        let request = GetSafetyRequest { stop: vec![node.node.clone()], ..Default::default() };
-        if let Some(verified) = fetch_safety_report(connection, request).await?.together {
-            *node =
-                NodeSafety { node: node.node.clone(), down: is_down && verified.safe, ..verified };
-        }
+        let verified = fetch_joint_safety(connection, view, &[&node.node]).await?;
+        *node = NodeSafety { node: node.node.clone(), down: is_down && verified.safe, ..verified };
     }
     Ok(nodes)
 }
@@ -172,7 +193,7 @@ pub(crate) async fn fetch_with_view(
     Ok((view, reply))
 }
 
-pub(crate) async fn fetch_safety_report(
+async fn fetch_safety_report(
     connection: &Connection,
     request: GetSafetyRequest,
 ) -> Result<SafetyReply, Failure> {
@@ -193,6 +214,7 @@ pub(crate) fn describe_stop_safety(safety: &NodeSafety) -> String {
     match safety {
         NodeSafety { down: true, .. } => "-".to_owned(),
         NodeSafety { safe: true, .. } => "yes".to_owned(),
+        NodeSafety { blocked_by, .. } if !blocked_by.is_empty() => format!("no: {blocked_by}"),
         NodeSafety { partitions: 0, .. } => MAY_BE_RUNNING.to_owned(),
         NodeSafety { partitions, .. } => {
             format!("no: {} below R or W", counted(u64::from(*partitions), "partition"))

@@ -1,12 +1,12 @@
 //! `status`: prints a short summary of the cluster. Scripts should use `check` to evaluate cluster
 //! health.
 
+use super::conditions::{self, ConditionJson};
 use super::node_json::Node;
 use super::nodes::{build_node_table, describe_disagreements};
 use super::op_view::{StallJson, describe_stall};
 use super::safety::SafeToStop;
 use super::summary::{self, ZoneJson};
-use crate::advice;
 use crate::args::format::Format;
 use crate::commands::cluster::safety;
 use crate::config::Settings;
@@ -21,7 +21,7 @@ use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::op::summary_progress;
-use proto::v1::{ClusterView, Level, NodeSafety, OpSummary, Verdict};
+use proto::v1::{ClusterView, NodeSafety, OpSummary};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -29,6 +29,10 @@ use std::collections::BTreeMap;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Status {
     verdict: VerdictJson,
+    /// The active conditions, worst first.
+    conditions: Vec<ConditionJson>,
+    /// Whether `conditions` may be incomplete, because the connected node runs an older release.
+    conditions_partial: bool,
     nodes_up: usize,
     layout_agreed: u32,
     version: String,
@@ -90,13 +94,14 @@ pub(crate) async fn render(
 ) -> Result<String, Failure> {
     let is_summary = view.sparse && matches!(settings.format, Format::Table | Format::Wide);
     // Show the status even if the node cannot report which nodes are safe to stop.
-    let reply = if is_summary { None } else { safety::fetch_node_safety(connection).await.ok() };
+    let reply =
+        if is_summary { None } else { safety::fetch_node_safety(connection, view).await.ok() };
     let nodes = reply.unwrap_or_default().nodes;
     let safety: SafetyByName = nodes.into_iter().map(|it| (it.node.clone(), it)).collect();
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.status/v1", view, build_status_report(view, &safety)),
         heading: format_cluster_header(view)
-            + &format_health_summary(settings, &view.verdict.clone().unwrap_or_default())
+            + &conditions::format_health(settings, view)
             + &format_op_lines(settings, &view.ops, view.observed_at_ms)
             + &describe_disagreements(settings, view)
             + &format_region_lines(view),
@@ -133,6 +138,8 @@ fn build_status_report(view: &ClusterView, safety: &SafetyByName) -> Status {
         Node::from_view(node, view.observed_at_ms).with_safety(safe)
     };
     Status {
+        conditions: conditions::list(view).iter().map(ConditionJson::from_proto).collect(),
+        conditions_partial: view.health.as_ref().is_none_or(|health| health.partial),
         nodes_up: count_nodes_up(view),
         layout_agreed: view.layout_agreed,
         version: view.version.clone(),
@@ -142,10 +149,10 @@ fn build_status_report(view: &ClusterView, safety: &SafetyByName) -> Status {
         zones: view.zones.iter().filter(|_| view.sparse).map(ZoneJson::from_view).collect(),
         ops: view.ops.iter().map(OpJson::from_summary).collect(),
         verdict: VerdictJson {
-            level: severity_style(verdict.level()).0,
+            level: conditions::level_style(verdict.level()).0,
             headline: verdict.headline,
             impact: verdict.impact,
-            next: advice::add_current_flags(&verdict.next),
+            next: conditions::format_next_step(view),
         },
     }
 }
@@ -235,35 +242,6 @@ pub(crate) fn format_cluster_header(view: &ClusterView) -> String {
     )
 }
 
-fn format_health_summary(settings: &Settings, verdict: &Verdict) -> String {
-    let (name, sign, plain, tone) = severity_style(verdict.level());
-    let sign = if settings.ascii { plain } else { sign };
-    let label =
-        tone.style(settings.stdout.color).apply_to(format!("{sign} {}", name.to_uppercase()));
-    let mut text = format!("{label}  {}", escape_control_chars(&verdict.headline));
-    if !verdict.impact.is_empty() {
-        text += &format!(": {}", escape_control_chars(&verdict.impact));
-    }
-    text.push('\n');
-    if !verdict.next.is_empty() {
-        text += &format!(
-            "  next  {}\n",
-            escape_control_chars(&advice::add_current_flags(&verdict.next))
-        );
-    }
-    text
-}
-
-/// Returns the name, Unicode symbol, ASCII symbol and colour tone for a severity level.
-fn severity_style(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
-    match level {
-        Level::Ok => ("ok", "●", "*", Tone::Plain),
-        Level::Degraded => ("degraded", "▲", "!", Tone::Warning),
-        Level::Critical => ("critical", "✖", "X", Tone::Alarm),
-        Level::Unspecified => ("unknown", "?", "?", Tone::Warning),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -322,16 +300,13 @@ mod tests {
             format_cluster_header(&view),
             "cluster prod (5d5d5d5d)  layout 3, agreed by 1 of 1 live nodes  seen via n1\n"
         );
-        let verdict = Verdict {
-            level: Level::Degraded as i32,
-            headline: "n2 down 12s".into(),
-            impact: "reads ok".into(),
-            next: "restart n2".into(),
-        };
+        let mut view = ClusterView { observed_at_ms: 12_000, sparse: true, ..view };
+        kvd_conditions::assess(&mut view, &Default::default());
         let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(
-            format_health_summary(&settings, &verdict),
-            "▲ DEGRADED  n2 down 12s: reads ok\n  next  restart n2\n"
+            conditions::format_health(&settings, &view),
+            "▲ DEGRADED  1 of 2 nodes up: reads ok, writes ok\n  ▲ NODE_DOWN  n2 down 12s\n  \
+             next  kvctl nodes show n2\n"
         );
     }
 }

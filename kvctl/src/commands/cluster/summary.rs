@@ -1,8 +1,7 @@
 //! Summarizes a sparse cluster for `status`: node counts by zone, and the first unhealthy nodes.
 
 use super::differences;
-use super::node_json::state_name;
-use super::nodes::build_node_table;
+use super::nodes::{append_conditions, build_node_table};
 use crate::advice::add_current_flags;
 use crate::args::format::Format;
 use crate::config::Settings;
@@ -101,7 +100,8 @@ pub(super) fn render_footer(settings: &Settings, view: &ClusterView) -> String {
         text += &format!("showing {ZONES_SHOWN} of {} zones\n", view.zones.len());
     }
     if !view.nodes.is_empty() {
-        let table = build_node_table(settings, view.observed_at_ms, &view.nodes);
+        let mut table = build_node_table(settings, view.observed_at_ms, &view.nodes);
+        append_conditions(&mut table, &view.nodes);
         text += "\nunhealthy nodes:\n";
         text += &table.render(settings.format == Format::Wide, settings.stdout);
     }
@@ -123,18 +123,13 @@ pub(super) fn describe_changes(old: &ClusterView, new: &ClusterView, ascii: bool
     let mut lines = Vec::new();
     if old.sparse && new.sparse {
         for node in new.nodes.iter().filter(|node| is_excluded(old, node)) {
-            let reason = match &node.stats {
-                _ if !node.why.is_empty() => format!(": {}", node.why),
-                _ if let Some(cause) = proto::health::describe(node.sickness()) => {
-                    format!(", {cause}")
-                }
-                _ if node.draining => ", draining".to_owned(),
-                Some(stats) if stats.disk_full => ", disk full".to_owned(),
-                Some(stats) if stats.lost_data => ", syncing".to_owned(),
-                Some(stats) if stats.clock_offset_ms != 0 => ", clock skew".to_owned(),
-                _ => String::new(),
-            };
-            lines.push(format!("{} is unhealthy: {}{reason}", node.name, state_name(node.state())));
+            let reason =
+                if node.why.is_empty() { String::new() } else { format!(": {}", node.why) };
+            lines.push(format!(
+                "{} is unhealthy: {}{reason}",
+                node.name,
+                node.conditions.join(", ")
+            ));
         }
         let recovered = old.nodes.iter().filter(|node| is_excluded(new, node));
         lines.extend(recovered.map(|node| format!("{} is no longer unhealthy", node.name)));
@@ -184,10 +179,10 @@ mod tests {
     use proto::v1::NodeState;
 
     fn make_view(listed: &str, next_page: &str, nodes_up: u32) -> ClusterView {
-        let state = NodeState::Down.into();
+        let (state, conditions) = (NodeState::Down.into(), vec!["NODE_DOWN".into()]);
         ClusterView {
             sparse: true,
-            nodes: vec![NodeView { name: listed.into(), state, ..Default::default() }],
+            nodes: vec![NodeView { name: listed.into(), state, conditions, ..Default::default() }],
             zones: vec![ZoneView { nodes: 200, nodes_up, ..Default::default() }],
             next_page: next_page.into(),
             ..Default::default()
@@ -199,11 +194,11 @@ mod tests {
         let old = make_view("n10", "", 199);
         assert_eq!(
             describe_changes(&old, &make_view("n2", "", 199), true),
-            ["n2 is unhealthy: down", "n10 is no longer unhealthy"]
+            ["n2 is unhealthy: NODE_DOWN", "n10 is no longer unhealthy"]
         );
         assert_eq!(
             describe_changes(&old, &make_view("n2", "n2", 198), true),
-            ["n2 is unhealthy: down", "198/200 nodes up"]
+            ["n2 is unhealthy: NODE_DOWN", "198/200 nodes up"]
         );
     }
 

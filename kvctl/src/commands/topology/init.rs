@@ -8,7 +8,7 @@ use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::cluster::status::format_cluster_header;
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
-use crate::connection::{Connection, RetryPolicy, sort_view_by_name};
+use crate::connection::{Connection, RetryPolicy, normalize_view};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
@@ -61,7 +61,7 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
             ))
             .advice("upgrade the nodes, and create the cluster again on empty data directories"));
     }
-    sort_view_by_name(&mut view);
+    normalize_view(&mut view);
     let nodes: Vec<Node> =
         view.nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
     let answer = CommandResult {

@@ -7,7 +7,7 @@ use crate::args::{
     AddNodesArgs, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs, ReplaceNodeArgs,
     SetNodeArgs, WaitCondition, WaitNodeArgs,
 };
-use crate::commands::cluster::{fresh_view, lag, node_json, nodes, op_calls, ring, safety};
+use crate::commands::cluster::{fresh_view, node_json, nodes, op_calls, ring, safety};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::{Connection, RetryPolicy};
@@ -19,6 +19,7 @@ use crate::poller::Poller;
 use crate::time::{format_time_of_day, now_ms};
 use proto::duration;
 use proto::format::counted;
+use proto::lag::Lag;
 use proto::profile::with_port;
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
@@ -448,13 +449,13 @@ fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<WaitReason
     if let Some(state) = describe_missing_link(view, node) {
         return Some(WaitReason::Node(state));
     }
-    let reason = match &node.lag {
-        Some(lag) if lag.since_ms > 0 => {
-            let age = view.observed_at_ms.saturating_sub(lag.since_ms);
+    let reason = match Lag::from_node(node) {
+        Lag::Since { at_ms, .. } => {
+            let age = view.observed_at_ms.saturating_sub(at_ms);
             format!("lags by {}", duration::format(Duration::from_millis(age)))
         }
-        Some(lag) if lag::is_known(lag) => return None,
-        _ => "may be missing writes".to_owned(),
+        Lag::InSync => return None,
+        Lag::Unknown | Lag::NoneReported => "may be missing writes".to_owned(),
     };
     Some(WaitReason::Node(match node.lag.as_ref().filter(|lag| !lag.unheard.is_empty()) {
         Some(lag) => format!("{reason}; {}", describe_blocking_nodes(&lag.unheard)),

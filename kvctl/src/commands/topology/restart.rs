@@ -6,7 +6,7 @@ mod steps;
 
 use crate::advice::format_rerun_command;
 use crate::args::RestartNodesArgs;
-use crate::commands::cluster::{fresh_view, nodes};
+use crate::commands::cluster::{conditions, fresh_view, nodes};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::Connection;
@@ -17,7 +17,7 @@ use crate::output::{CommandResult, Envelope};
 use journal::{Entry, Journal, Stage};
 use proto::format::counted;
 use proto::region::format_zone;
-use proto::v1::{ClusterView, NodeState, NodeView, Sickness};
+use proto::v1::{ClusterView, NodeState, NodeView, Sickness, StopEffect};
 use reservation::Reservation;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -127,16 +127,19 @@ fn select_nodes<'a>(
             Some(_) => selected.push(node),
         }
     }
-    let sick =
-        Vec::from_iter(view.nodes.iter().filter(|it| it.sickness() != Sickness::Unspecified));
+    let is_unreliable = |node: &&NodeView| {
+        (node.state() == NodeState::Up || node.sickness() == Sickness::HungDisk)
+            && conditions::has_stop_effect(view, node, StopEffect::CountsAsStopped)
+    };
+    let unreliable = Vec::from_iter(view.nodes.iter().filter(is_unreliable));
     let shares_batch = |a: &NodeView, b: &NodeView| {
         a.name == b.name || (args.by_zone && (&a.region, &a.zone) == (&b.region, &b.zone))
     };
-    // Interrupted and sick nodes go first, because the others may not be safe to stop without them.
+    // Interrupted and unreliable nodes go first, because the others may not be safe to stop without them.
     proto::sort::by_key(&mut selected, |node| {
         (
             journal.entries[&node.name].stage == Stage::Pending,
-            !sick.iter().any(|sick| shares_batch(sick, node)),
+            !unreliable.iter().any(|other| shares_batch(other, node)),
             node.region.clone(),
             node.zone.clone(),
         )

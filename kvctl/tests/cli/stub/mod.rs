@@ -403,6 +403,10 @@ impl Admin for StubService {
             ]
             .concat(),
             version: "0.0.0-fake".into(),
+            health: Some(proto::v1::Health {
+                summary: verdict.headline.clone(),
+                ..Default::default()
+            }),
             verdict: Some(verdict),
             ops,
             partition_bits: 2,

@@ -78,7 +78,7 @@ pub(super) async fn get_with_purpose(
                 node.stats.siblings_seen.increment();
             }
         }
-        Err(failure) => node.stats.count_failure(failure),
+        Err(failure) => node.stats.record_overload(failure),
     }
     outcome
 }

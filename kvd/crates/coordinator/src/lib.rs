@@ -18,20 +18,21 @@ pub mod value;
 pub mod watch;
 mod write;
 
+use kvd_core::membership::starvation::describe_timeout;
 use kvd_core::version::vector::Dot;
 use kvd_runtime::clock;
 use proto::v1::{self, ReplicaAnswer, replica_answer};
 use tokio::time::Instant;
 
-/// Marks each replica that has not responded as timed out. Does nothing before `deadline`.
-fn mark_timed_out(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Instant) {
+/// Marks each replica that has not responded since `sent_at` as timed out. Does nothing before
+/// `deadline`.
+fn mark_timed_out(replicas: &mut [ReplicaAnswer], sent_at: Instant, deadline: Instant) {
     if clock::now() < deadline {
         return; // other replicas' failures ended the request before the deadline
     }
-    let waited = started.elapsed().as_millis();
     for replica in replicas {
         if replica.verdict() == replica_answer::Verdict::Pending {
-            replica.error = format!("did not respond within {waited} ms");
+            replica.error = describe_timeout(deadline - sent_at, deadline.elapsed());
         }
     }
 }

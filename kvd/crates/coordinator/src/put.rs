@@ -130,7 +130,7 @@ pub async fn coordinate(
     write(node, request, Arrival { origin: Origin::Peer, precedence, started: sent_at }).await
 }
 
-/// Records the latency or the failure of a client's write.
+/// Records the latency of a client's write, or the overload that rejected it.
 pub(crate) fn record_result(
     node: &Node,
     result: Result<WriteReply, Failure>,
@@ -138,7 +138,7 @@ pub(crate) fn record_result(
 ) -> Result<WriteReply, Failure> {
     match &result {
         Ok(_) => node.stats.put_latency.record(started.elapsed()),
-        Err(failure) => node.stats.count_failure(failure),
+        Err(failure) => node.stats.record_overload(failure),
     }
     result
 }

@@ -389,6 +389,8 @@ struct Replication {
     deferred_hints: Option<Vec<Uid>>,
     in_flight: FuturesUnordered<BoxFuture<'static, ReplicaAck>>,
     sent: BTreeSet<Uid>,
+    /// The time at which the first attempt began, which can be long after the request arrived.
+    sent_at: Option<Instant>,
     /// The response latency of each replica, with an error message if the request failed.
     responses: SmallMap<Uid, (Duration, Option<String>)>,
     /// The highest LWW rank of any newer write that a replica reported.
@@ -419,6 +421,7 @@ impl Replication {
             deferred_hints: None,
             in_flight: FuturesUnordered::new(),
             sent: BTreeSet::new(),
+            sent_at: None,
             responses: SmallMap::new(),
             outranked_by: None,
             stale: None,
@@ -497,10 +500,11 @@ impl Replication {
     /// Runs one replication attempt until the write quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let mut steps = mem::take(&mut self.steps);
-        let deadline = self.write.deadline;
+        let (now, deadline) = (clock::now(), self.write.deadline);
+        self.sent_at.get_or_insert(now);
 
         // The timer first fires halfway, which leaves time for fallbacks.
-        let halfway = deadline - deadline.saturating_duration_since(clock::now()) / 2;
+        let halfway = deadline - deadline.saturating_duration_since(now) / 2;
         let mut timer = pin!(tokio::time::sleep_until(halfway));
         loop {
             if let Some(outcome) = self.advance(steps) {
@@ -768,7 +772,11 @@ impl Replication {
 
     fn quorum_error(&self) -> Failure {
         let mut replicas = self.replica_statuses();
-        mark_timed_out(&mut replicas, self.write.started, self.write.deadline);
+        mark_timed_out(
+            &mut replicas,
+            self.sent_at.unwrap_or(self.write.started),
+            self.write.deadline,
+        );
         self.write.explain_fallback_limit(errors::quorum_unmet(UnmetQuorum {
             verb: self.write.verb,
             key: self.write.key.bytes(),

@@ -20,8 +20,7 @@ pub struct Stats {
     pub puts: AtomicCounter,
     /// The number of client deletes received by this node.
     pub deletes: AtomicCounter,
-    /// The number of client requests that failed because of an unmet quorum, a storage failure,
-    /// overload or an internal error.
+    /// The number of client requests that failed or were rejected.
     pub failures: AtomicCounter,
     /// The number of client requests that were rejected before their bodies were read.
     pub refused: AtomicCounter,
@@ -62,13 +61,15 @@ impl RecentProblem {
 }
 
 impl Stats {
-    /// Counts a failed request, unless the client caused the failure.
-    pub fn count_failure(&self, failure: &ErrorDetail) {
-        use ErrorCode::{Internal, Overloaded, QuorumUnmet, StorageFailed};
-        if matches!(failure.code(), QuorumUnmet | StorageFailed | Overloaded | Internal) {
-            self.failures.increment();
-        }
-        if failure.code() == Overloaded && !proto::window::is_expired(failure) {
+    /// Counts a request that was rejected before it reached its handler.
+    pub fn count_early_rejection(&self, failure: &ErrorDetail) {
+        self.failures.increment();
+        self.record_overload(failure);
+    }
+
+    /// Records the reason for a failure if it is overload.
+    pub fn record_overload(&self, failure: &ErrorDetail) {
+        if failure.code() == ErrorCode::Overloaded && !proto::window::is_expired(failure) {
             self.overload.record(failure.why.clone());
         }
     }

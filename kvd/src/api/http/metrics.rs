@@ -1,5 +1,6 @@
 //! The Prometheus metrics endpoint. `docs/reference/metrics.md` is generated from its help texts.
 
+mod conditions;
 mod keyspaces;
 mod peers;
 mod redis;
@@ -7,8 +8,8 @@ mod regions;
 
 use crate::api::daemon::Daemon;
 use crate::health;
+use kvd_conditions::TrustDifferences;
 use kvd_core::id::Uid;
-use kvd_maintenance::admin::trust::Differences;
 use kvd_maintenance::admin::view::build_local_view;
 use kvd_net::stats::requests::{OutcomeStats, RequestKind};
 use kvd_runtime::metrics::LatencyHistogram;
@@ -251,10 +252,12 @@ impl MetricsCollector {
 
     fn encode_cluster(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let node = &self.0.node;
-        let Ok(cluster) = node.cluster() else { return Ok(()) };
         let view = build_local_view(node);
+        conditions::encode(writer, &view)?;
+        let Ok(cluster) = node.cluster() else { return Ok(()) };
         let level = view.verdict.as_ref().map_or(Level::Unspecified, |verdict| verdict.level());
-        let help = "Cluster health as seen by this node: 1 healthy, 2 degraded, 3 critical";
+        let help =
+            "Cluster health as seen by this node: 0 unknown, 1 healthy, 2 degraded, 3 critical";
         writer.write_gauge("kvd_cluster_level", help, f64::from(level as i32))?;
         let depth = view.layout.as_ref().map_or(0, |layout| layout.depth);
         writer.write_gauge(
@@ -357,7 +360,7 @@ impl MetricsCollector {
                 lag.keys as f64,
             )?;
         }
-        let Differences { cas, access } = Differences::in_view(&view.nodes);
+        let TrustDifferences { cas, access } = TrustDifferences::in_view(&view.nodes);
         writer.write_gauges(
             "kvd_trust_differing_nodes",
             "Nodes whose trusted CAs or access rules differ from the majority",

@@ -85,9 +85,10 @@ impl<'a> RequestMeter<'a> {
     pub(super) fn count_failures(&mut self, code: ErrorCode, requests: u64) {
         match code {
             ErrorCode::Overloaded => self.counts.throttled += requests,
-            ErrorCode::KeyUnknown | ErrorCode::ConditionFailed => {}
+            ErrorCode::KeyUnknown | ErrorCode::ConditionFailed => return,
             _ => self.counts.errors += requests,
         }
+        self.node.stats.failures.increment_by(requests);
     }
 
     fn track_size(&mut self, key: &Bytes, bytes: u64) {

@@ -60,7 +60,7 @@ impl NodeBackend {
     pub(super) fn reject_for_memory(&self) -> Error {
         let failure =
             errors::node_overloaded("the memory limit for client requests has been reached");
-        self.daemon.node.stats.count_failure(&failure);
+        self.daemon.node.stats.count_early_rejection(&failure);
         to_error(&failure)
     }
 

@@ -125,6 +125,13 @@ fn describe_stop_impact(app: &App, action: &AdminAction) -> Option<(String, Seve
         true => {
             ("stopping the node afterward will not cause requests to fail".into(), Severity::Ok)
         }
+        false if !safety.blocked_by.is_empty() => {
+            let symbol = severity_symbol(Severity::Warn);
+            (
+                format!("{symbol} the node is not safe to stop: {}", safety.blocked_by),
+                Severity::Warn,
+            )
+        }
         false if safety.partitions == 0 => return None,
         false => {
             let text = format!(

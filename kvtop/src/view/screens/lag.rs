@@ -297,7 +297,7 @@ fn summarize_partitions(lags: &[Lag], context: &RenderContext<'_>, max_width: us
 }
 
 fn select_lag_mark(lag: Lag, now: Millis, theme: &Theme) -> Mark {
-    let severity = lag.severity(now);
+    let severity = Severity::from_proto(lag.level(now));
     let (glyph, meaning) = match (lag, severity) {
         (Lag::InSync | Lag::NoneReported, _) => ('▁', "no known lag"),
         (Lag::Unknown, _) => ('?', "unknown"),
@@ -325,7 +325,7 @@ fn count_backlog(node: &Node) -> u64 {
 
 fn read_backlog(node: &Node, context: &RenderContext<'_>) -> Option<Meter> {
     let largest = context.cluster.nodes.iter().map(count_backlog).max().filter(|keys| *keys > 0)?;
-    let hue = Hue::for_severity(node.lag().severity(context.now), Hue::Blue);
+    let hue = Hue::for_severity(Severity::from_proto(node.lag().level(context.now)), Hue::Blue);
     Some(Meter { ratio: count_backlog(node) as f64 / largest as f64, hue })
 }
 

@@ -74,6 +74,7 @@ fn build_summary_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> 
     [
         build_title_line(node, area_width),
         build_state_line(node, at.now),
+        build_conditions_line(node, area_width),
         build_stop_impact_lines(node, at, area_width),
     ]
     .concat()
@@ -174,6 +175,16 @@ fn build_state_line(node: &Node, now: Millis) -> TextLines {
     std::iter::once((format!("{text}{why}{}", node.view.why), level)).chain(outage).collect()
 }
 
+/// Lists the codes of the node's conditions, unless the state line has already named the only one.
+fn build_conditions_line(node: &Node, max_width: u16) -> TextLines {
+    let codes = &node.view.conditions;
+    if codes.len() <= usize::from(node.state() != NodeState::Up) {
+        return Vec::new();
+    }
+    let text = format!("conditions  {}", codes.join(" "));
+    vec![(truncate_to_width(&text, usize::from(max_width).saturating_sub(2)), node.severity())]
+}
+
 /// Builds the lines that describe how stopping the node would affect requests.
 fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) -> TextLines {
     let max_width = usize::from(max_width).saturating_sub(2);
@@ -186,6 +197,11 @@ fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) 
     if safety.safe {
         let text = "safe to stop?  yes, quorums are kept";
         return vec![(truncate_to_width(text, max_width), Severity::Ok)];
+    }
+    if !safety.blocked_by.is_empty() {
+        let symbol = severity_symbol(Severity::Warn);
+        let text = format!("safe to stop?  {symbol} no, because of {}", safety.blocked_by);
+        return vec![(truncate_to_width(&text, max_width), Severity::Warn)];
     }
     if node.view.state() != NodeState::Up {
         let symbol = severity_symbol(Severity::Warn);

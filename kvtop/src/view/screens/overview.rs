@@ -42,6 +42,9 @@ const SPARSE_TABLE_MIN: u16 = 8;
 /// The smallest area in which the ring has a column of its own.
 const TWO_COLUMNS_MIN: (u16, u16) = (104, 24);
 
+/// The height of the smallest terminal that always shows charts.
+const CHARTS_TERMINAL_HEIGHT_MIN: u16 = 24;
+
 /// The width that a pane needs for typical events.
 const EVENTS_WIDTH_MIN: u16 = 56;
 
@@ -67,6 +70,14 @@ pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) 
 /// Renders the ring beside the nodes, and charts below them.
 fn render_two_rows(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
     let inside = pane::inner(area);
+    let fits_ring_and_charts = inside.height > ring_diagram::LINES_MIN + trends::HEIGHT_MIN;
+    if !fits_ring_and_charts && buf.area.height >= CHARTS_TERMINAL_HEIGHT_MIN {
+        // During an incident, the conditions displace the ring instead of the charts.
+        let available = inside.height.saturating_sub(trends::HEIGHT_MIN + 1);
+        let [nodes, charts] = pane::split_top(area, preferred_table_height(context).min(available));
+        render_nodes_pane(context, nodes, buf);
+        return Trends::for_overview(context, charts).render(charts, buf);
+    }
     let ring_lines = (inside.width * 3 / 20)
         .min(inside.height * 3 / 5)
         .max(ring_diagram::LINES_MIN)

@@ -26,10 +26,15 @@ pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) 
             let depth = node.view.layout.as_ref().map_or(0, |layout| layout.depth);
             (format!("up, layout {depth}"), Severity::Warn)
         }
-        NodeState::Up if corrupt_record_count(node) > 0 => {
+        NodeState::Up if corrupt_record_count(node) > 0 && node.severity() == Severity::Ok => {
             (format!("up, {} corrupt records", count(corrupt_record_count(node))), Severity::Warn)
         }
-        NodeState::Up => (describe_membership(node), Severity::Ok),
+        NodeState::Up if node.severity() > Severity::Ok && !node.view.draining => {
+            let code = node.view.conditions.first().map_or("", String::as_str);
+            let problem = code.trim_start_matches("NODE_").replace('_', " ").to_lowercase();
+            (format!("{}, {problem}", describe_membership(node)), node.severity())
+        }
+        NodeState::Up => (describe_membership(node), node.severity()),
     };
     let text = match &node.view.outage {
         Some(it) if it.out => text + ", out",
@@ -67,7 +72,7 @@ pub(crate) fn format_lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
             format!("{bound}{}", format_millis(now.saturating_sub(at_ms)))
         }
     };
-    (text, lag.severity(now))
+    (text, Severity::from_proto(lag.level(now)))
 }
 
 /// Formats a node's lag. If the node lacks data that no hint covers, names the reason instead.

@@ -36,23 +36,32 @@ pub(crate) fn render(
         TabBar { app, theme }.render(tabs, buf, clicks);
     }
 
-    let lines =
-        health_summary::build_lines(app, theme, area.width.into(), count_health_lines(app, size));
+    let lines = health_summary::build_lines(
+        app,
+        theme,
+        area.width.into(),
+        count_health_lines(app, size, area.height),
+    );
     let [health, body] = Layout::vertical([Length(lines.len() as u16), Fill(1)]).areas(rest);
     Paragraph::new(lines).render(health, buf);
     body
 }
 
-/// Returns the maximum number of lines for the headline, the impact and the next step.
-fn count_health_lines(app: &App, size: SizeClass) -> [usize; 3] {
+/// The number of lines that the overview reserves for everything but its conditions.
+const OVERVIEW_LINES_MIN: u16 = 20;
+
+/// Returns the maximum number of lines for the headline, the details and the next step.
+fn count_health_lines(app: &App, size: SizeClass, height: u16) -> [usize; 3] {
     match (app.screen, size) {
         // Without a cluster, the summary is the only explanation on the screen.
         _ if size.has_borders() && app.cluster().is_none() => [2, 3, 3],
         (Screen::Overview | Screen::Nodes | Screen::Traffic, SizeClass::Brief) => [2, 3, 2],
         (Screen::Node, SizeClass::Brief) => [0, 0, 0],
         (Screen::Overview, SizeClass::Pane) => [1, 3, 2],
-        (Screen::Overview, SizeClass::Full) => [3, 7, 2],
-        (Screen::Nodes, SizeClass::Full) => [2, 6, 2],
+        (Screen::Overview, SizeClass::Full) => {
+            [1, height.saturating_sub(OVERVIEW_LINES_MIN).clamp(2, 8).into(), 2]
+        }
+        (Screen::Nodes, SizeClass::Full) => [2, (height / 2).into(), 2],
         _ => [1, 0, 0],
     }
 }

@@ -1,86 +1,109 @@
-//! The health summary widget, which shows the cluster's current state, the impact of any problems
-//! and a suggested action.
+//! The health summary widget, which shows the cluster's level, its conditions and a suggested
+//! action.
 
 use crate::app::{App, ConnectionState};
 use crate::state::{Cluster, Node, Severity};
 use crate::view::NO_CLUSTER_ADVICE;
 use crate::view::number::{UNKNOWN, format_millis, format_millis_short};
-use crate::view::text::{width, wrap};
+use crate::view::text::{truncate_to_width, width, wrap};
 use crate::view::theme::{Hue, Theme, severity_symbol};
-use proto::v1::NodeState;
+use kvd_conditions::{format_condition, format_remedy};
+use proto::v1::{Condition, NodeState};
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
-const IMPACT: &str = "impact";
-const WHY: &str = "why";
+/// The width from which lines have labels, and conditions have their codes.
+const LABELS_WIDTH_MIN: usize = 50;
 
-/// Builds the lines of the health summary, wrapped to `max_width` columns. `lines` gives the
-/// maximum line count for each of its three parts: the headline, the impact and the suggested next
-/// step.
+/// Builds the lines of the health summary, at most `max_width` columns wide. The array gives the
+/// maximum line count for each of its three parts: the headline, the details and the next step. The
+/// details are the conditions, or the reason why kvtop is not connected.
 pub(crate) fn build_lines(
     app: &App,
     theme: &Theme,
     max_width: usize,
-    [headline_lines, impact_lines, next_lines]: [usize; 3],
+    [headline_lines, detail_lines, next_lines]: [usize; 3],
 ) -> Vec<Line<'static>> {
-    let mut health = build_health_text(app);
+    let health = build_health_text(app, detail_lines);
     let badge = format!(" {} {} ", severity_symbol(health.severity), health_name(health.severity));
     let badge_style = match health.severity {
         Severity::Unknown => theme.reversed().patch(theme.bold()),
         known => theme.badge(Hue::for_severity(known, Hue::Green)),
     };
-
-    // A short impact shares the line of the headline, which leaves more space for the panes.
-    let joined = format!("{}: {}", health.headline, health.impact);
-    if health.label == IMPACT
-        && !health.impact.is_empty()
-        && width(&badge) + width(&joined) < max_width
-    {
-        (health.headline, health.impact) = (joined, String::new());
-    }
-
-    let mut out = Vec::new();
-    let mut add = |label: &str, label_style: Style, text: &str, style: Style, most: usize| {
-        let indent = if label.is_empty() { 0 } else { width(label) + 1 };
-        for (index, text) in
-            wrap(text, max_width.saturating_sub(indent), most).into_iter().enumerate()
-        {
-            let label = Span::styled(
-                if index == 0 { label.to_owned() } else { String::new() },
-                label_style,
-            );
-            let gap = Span::raw(" ".repeat(indent - label.width()));
-            out.push(label + gap + Span::styled(text, style));
-        }
-    };
     let label = |name: &str| match max_width {
-        ..50 => String::new(),
-        _ => format!("{name:>0$} ", width(&badge).max(IMPACT.len() + 2) - 1),
+        ..LABELS_WIDTH_MIN => Span::raw(""),
+        _ => Span::styled(format!("{name:>0$} ", width(&badge).max(8) - 1), theme.dim()),
     };
-    add(&badge, badge_style, &health.headline, theme.bold(), headline_lines);
-    add(&label(health.label), theme.dim(), &health.impact, Style::new(), impact_lines);
-    add(&label("next"), theme.dim(), &health.next, Style::new(), next_lines);
-    out
+    let paragraph = |label: Span<'static>, text: &str, style: Style, lines_max: usize| {
+        let indent = if label.width() == 0 { 0 } else { label.width() + 1 };
+        let lines = wrap(text, max_width.saturating_sub(indent), lines_max).into_iter();
+        let labels = std::iter::once(label).chain(std::iter::repeat(Span::raw("")));
+        lines.zip(labels).map(move |(text, label)| {
+            let gap = Span::raw(" ".repeat(indent - label.width()));
+            label + gap + Span::styled(text, style)
+        })
+    };
+
+    let badge = Span::styled(badge.clone(), badge_style);
+    let mut lines =
+        Vec::from_iter(paragraph(badge, &health.headline, theme.bold(), headline_lines));
+    lines.extend(paragraph(label("why"), &health.why, Style::new(), detail_lines));
+    lines.extend(build_condition_lines(health.conditions, theme, max_width, detail_lines));
+    lines.extend(paragraph(label("next"), &health.next, Style::new(), next_lines));
+    lines
 }
 
-struct HealthText {
+/// Builds one line for each condition. If they do not all fit, the last line has the remaining codes.
+fn build_condition_lines(
+    conditions: &[Condition],
+    theme: &Theme,
+    max_width: usize,
+    lines_max: usize,
+) -> Vec<Line<'static>> {
+    let fitting =
+        if conditions.len() > lines_max { lines_max.saturating_sub(1) } else { conditions.len() };
+    let (shown, omitted) = conditions.split_at(fitting);
+    let code_width = shown.iter().map(|condition| width(&condition.code)).max().unwrap_or(0);
+    let build_line = |condition: &Condition| {
+        let (symbol, style) = match Severity::from_proto(condition.level()) {
+            Severity::Ok => ("-", theme.dim()),
+            severity => (severity_symbol(severity), theme.severity_style(severity)),
+        };
+        let label = match max_width {
+            ..LABELS_WIDTH_MIN => format!("{symbol} "),
+            _ => format!(" {symbol} {:code_width$}  ", condition.code),
+        };
+        let text = truncate_to_width(
+            &format_condition(condition),
+            max_width.saturating_sub(width(&label)),
+        );
+        Span::styled(label, style) + Span::raw(text)
+    };
+    let mut lines = Vec::from_iter(shown.iter().map(build_line));
+    if !omitted.is_empty() && lines_max > 0 {
+        let codes = Vec::from_iter(omitted.iter().map(|condition| condition.code.as_str()));
+        let text = format!(" + {} more: {}", omitted.len(), codes.join(" "));
+        lines.push(Line::styled(truncate_to_width(&text, max_width), theme.dim()));
+    }
+    lines
+}
+
+struct HealthText<'a> {
     severity: Severity,
     headline: String,
-    /// The label of the health summary's second line. The label is `impact` while kvtop is
-    /// connected. While kvtop is disconnected, the label is `why` and the line explains the
-    /// connection failure.
-    label: &'static str,
-    impact: String,
+    conditions: &'a [Condition],
+    /// The reason why kvtop is not connected.
+    why: String,
     next: String,
 }
 
-fn build_health_text(app: &App) -> HealthText {
+fn build_health_text(app: &App, detail_lines: usize) -> HealthText<'_> {
     if let Some(reason) = &app.denial {
         return HealthText {
             severity: Severity::Unknown,
             headline: "access denied".into(),
-            label: WHY,
-            impact: reason.clone(),
+            conditions: &[],
+            why: reason.clone(),
             next: "replace the token or the client certificate".into(),
         };
     }
@@ -89,20 +112,27 @@ fn build_health_text(app: &App) -> HealthText {
         (Some(cluster), ConnectionState::Lost { endpoint, reason: why }) => {
             build_disconnected_text(app, cluster, endpoint, why)
         }
-        (Some(cluster), _) => build_connected_text(cluster),
+        (Some(cluster), _) => build_connected_text(cluster, detail_lines),
     }
 }
 
-fn build_connected_text(cluster: &Cluster) -> HealthText {
-    let verdict = cluster.view.verdict.clone().unwrap_or_default();
-    let level = cluster.severity();
-    let headline = text_or_unknown(&verdict.headline).to_owned();
+fn build_connected_text(cluster: &Cluster, detail_lines: usize) -> HealthText<'_> {
+    let health = cluster.view.health.as_ref();
+    let conditions = health.map_or(&[][..], |health| &health.conditions);
+    // Without lines for the conditions, the headline must name them.
+    let headline = match &cluster.view.verdict {
+        Some(verdict) if detail_lines == 0 && cluster.severity() > Severity::Ok => {
+            &verdict.headline
+        }
+        _ => health.map_or("", |health| &health.summary),
+    };
+    let next = health.and_then(|health| health.next.as_ref());
     HealthText {
-        severity: level,
-        headline,
-        label: IMPACT,
-        impact: verdict.impact,
-        next: verdict.next,
+        severity: cluster.severity(),
+        headline: text_or_unknown(headline).to_owned(),
+        conditions,
+        why: String::new(),
+        next: next.map(|remedy| format_remedy(&remedy.text, &remedy.command)).unwrap_or_default(),
     }
 }
 
@@ -113,7 +143,7 @@ fn build_disconnected_text(
     cluster: &Cluster,
     endpoint: &str,
     reason: &str,
-) -> HealthText {
+) -> HealthText<'static> {
     let was = cluster.view.verdict.clone().unwrap_or_default();
     let age = format_millis(app.last_sample_age().unwrap_or(0));
     HealthText {
@@ -123,13 +153,13 @@ fn build_disconnected_text(
             health_name(cluster.severity()),
             text_or_unknown(&was.headline)
         ),
-        label: WHY,
-        impact: format!("lost connection to {}: {reason}", app.endpoint_display_name(endpoint)),
+        conditions: &[],
+        why: format!("lost connection to {}: {reason}", app.endpoint_display_name(endpoint)),
         next: "kvtop keeps retrying all known nodes".into(),
     }
 }
 
-fn build_connecting_text(app: &App) -> HealthText {
+fn build_connecting_text(app: &App) -> HealthText<'static> {
     let at = |endpoint: &str| format!("connecting to {endpoint}");
     let headline = match (&app.attempt, &app.failure) {
         (Some(attempt), _) => {
@@ -138,11 +168,11 @@ fn build_connecting_text(app: &App) -> HealthText {
         (None, Some((endpoint, _))) => format!("{}, retrying", at(endpoint)),
         (None, None) => "connecting".into(),
     };
-    let (impact, next) = match &app.failure {
+    let (why, next) = match &app.failure {
         Some((endpoint, reason)) => (format!("{endpoint}: {reason}"), NO_CLUSTER_ADVICE.into()),
         None => (String::new(), String::new()),
     };
-    HealthText { severity: Severity::Unknown, headline, label: WHY, impact, next }
+    HealthText { severity: Severity::Unknown, headline, conditions: &[], why, next }
 }
 
 /// Returns the name of a cluster health level.

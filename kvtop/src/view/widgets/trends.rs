@@ -126,7 +126,7 @@ impl<'a> Trends<'a> {
             .idle_if(cpu.is_some()),
             trend("memory", NodeMetric::Memory, Unit::Bytes, Hue::Violet, memory),
             trend("lag", NodeMetric::Lag, Unit::Milliseconds, Hue::Green, lag)
-                .with_severity(node.lag().severity(now)),
+                .with_severity(Severity::from_proto(node.lag().level(now))),
             trend("gets", NodeMetric::Gets, Unit::PerSecond, Hue::Blue, rate(|rates| rates.gets)),
             trend("puts", NodeMetric::Puts, Unit::PerSecond, Hue::Violet, rate(|rates| rates.puts)),
             p99("get p99", NodeMetric::GetP99, Load::get_p99),
@@ -300,8 +300,9 @@ fn worst_lag(cluster: &Cluster) -> Trend<'_> {
     let worst = worst.filter(|node| node.lag().age(now) > Some(0));
     let title = worst
         .map_or_else(|| "Worst lag".to_owned(), |node| format!("Worst lag: {}", node.view.name));
-    Trend::gauge(cluster, title, |gauges| gauges.lag, Unit::Milliseconds, Hue::Green)
-        .with_severity(worst.map_or(Severity::Ok, |node| node.lag().severity(now)))
+    Trend::gauge(cluster, title, |gauges| gauges.lag, Unit::Milliseconds, Hue::Green).with_severity(
+        worst.map_or(Severity::Ok, |node| Severity::from_proto(node.lag().level(now))),
+    )
 }
 
 fn transfer(cluster: &Cluster) -> Trend<'_> {

@@ -1,24 +1,20 @@
 //! Causes the failure behind each supplied alert, while a real Prometheus server evaluates the
 //! unmodified rules. Every test first checks that a healthy cluster raises no alert.
+//! `faults::conditions` tests the alert of each condition.
 
 mod prometheus;
 
-use super::data_directory::{corrupt_value, make_marker_value};
 use futures_util::future::join_all;
-use prometheus::{Disk, PROMETHEUS, Prometheus, RULES};
+use prometheus::{PROMETHEUS, Prometheus, RULES};
 use proto::v1::PutRequest;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
-use tests::faults::{Delays, Mount, Shim};
+use tests::faults::Shim;
 use tests::http::send_request;
 use tests::pki::{Ca, CertSpec};
 use tests::process::{Cluster, Node, reserve_address, run_ok};
 use tests::sources::read_workspace_file;
-use tests::topology::{
-    make_remove_change, put_all, request_plan, try_apply_plan, wait_until_all_up,
-};
 
 #[test]
 fn every_alert_has_a_test() {
@@ -38,36 +34,15 @@ fn node_with_an_empty_volume_raises_alerts_until_it_is_replaced() {
     fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();
     cluster.nodes[2].start();
     let n3 = &cluster.nodes[2].address;
-    prometheus.expect(&[("KvdNodeEmpty", n3), ("KvdNodeNotReady", n3)]);
+    prometheus.expect(&[
+        ("KvdConditionCritical", &format!("NODE_EMPTY is active on {n3}")),
+        ("KvdNodeNotReady", n3),
+    ]);
     (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
     let with = format!("n3={n3}");
     let replace =
         ["nodes", "replace", "n3", "--dead", "--with", &with, "--force=data-loss", "--yes"];
     run_ok(cluster.kvctl(&replace));
-    prometheus.wait_until_quiet();
-}
-
-#[test(needs(PROMETHEUS))]
-fn copy_of_a_running_node_raises_an_alert() {
-    let cluster = Cluster::start(2);
-    let prometheus = Prometheus::watch(&cluster);
-    let mut copy = tests::snapshots::copy_node(&cluster, 1);
-    copy.run_until_exit();
-    prometheus.expect(&[("KvdDuplicateNode", "identity of a member")]);
-}
-
-#[test(needs(PROMETHEUS))]
-fn quarantined_values_raise_an_alert_until_they_are_deleted() {
-    let mut cluster = Cluster::start_with(2, |node| node.env.push(("KVD_GC_AFTER", "2s".into())));
-    let prometheus = Prometheus::watch(&cluster);
-    run_ok(cluster.kvctl(&["put", "k", "v"]));
-    let snapshot = tests::snapshots::copy_node(&cluster, 1);
-    run_ok(cluster.kvctl(&["delete", "k"]));
-    tests::snapshots::collect_tombstones(&cluster, 0);
-    tests::snapshots::roll_back(&mut cluster.nodes[1], &snapshot);
-    cluster.nodes[1].start();
-    prometheus.expect(&[("KvdQuarantinedValues", &cluster.nodes[1].address)]);
-    fs::remove_dir_all(cluster.nodes[1].data_dir.join("quarantine")).unwrap();
     prometheus.wait_until_quiet();
 }
 
@@ -79,34 +54,10 @@ fn wrong_clock_raises_an_alert_until_it_is_corrected() {
     let cluster = Cluster::start_with(3, |node| node.env.extend(env.take().unwrap_or_default()));
     let prometheus = Prometheus::watch(&cluster);
     shim.set_clock_offset(-3600);
-    prometheus.expect(&[("KvdClockSkew", &cluster.nodes[0].address)]);
+    let summary = format!("CLOCK_SKEW is active on {}", cluster.nodes[0].address);
+    prometheus.expect(&[("KvdConditionWarning", &summary)]);
     shim.set_clock_offset(0);
     prometheus.wait_until_quiet();
-}
-
-#[test(needs(PROMETHEUS, PRELOAD))]
-fn slow_disk_raises_an_alert_until_it_recovers() {
-    let dir = tempfile::tempdir().unwrap();
-    let shim = Shim::build(dir.path());
-    let cluster = Cluster::start_with(1, |node| node.env.extend(shim.adjustable_delays_env()));
-    let prometheus = Prometheus::watch(&cluster);
-    shim.set_delays(Delays { sync_ms: 2000, ..Delays::default() });
-    prometheus.expect(&[("KvdNodeSick", "slow_disk")]);
-    shim.set_delays(Delays::default());
-    prometheus.wait_until_quiet();
-}
-
-#[test(needs(PROMETHEUS, TMPFS))]
-fn rereplication_and_its_guards_raise_alerts() {
-    // Re-replication is refused if the disk is nearly full, which the host's disk may be.
-    let disk = Mount::tmpfs(4096);
-    let mut cluster = Cluster::start_with(5, |node| node.data_dir = disk.path().join(&node.name));
-    run_ok(cluster.kvctl(&["cluster", "set", "--out-after", "10s", "--yes"]));
-    let prometheus = Prometheus::watch(&cluster);
-    cluster.nodes[4].kill();
-    prometheus.expect(&[("KvdNodeOut", "marked out")]);
-    cluster.nodes[3].kill();
-    prometheus.expect(&[("KvdRereplicationBlocked", "guard")]);
 }
 
 #[test(needs(PROMETHEUS))]
@@ -117,7 +68,7 @@ fn lost_quorum_raises_alerts() {
     let expected = [
         ("KvdNodeDown", cluster.nodes[1].address.as_str()),
         ("KvdNodeUnreachable", "n2 is down"),
-        ("KvdRequestsCannotBeServed", "too few live replicas"),
+        ("KvdConditionCritical", "QUORUM_UNAVAILABLE"),
         ("KvdRequestsFail", "100% of client requests"),
     ];
     prometheus.expect_during(&expected, || {
@@ -150,23 +101,6 @@ fn stalling_replica_under_load_raises_alerts() {
     });
 }
 
-#[test(needs(PROMETHEUS, TMPFS))]
-fn full_disk_raises_alerts_until_space_is_freed() {
-    let disk = Mount::tmpfs(256);
-    let cluster = Cluster::start_with(1, |node| {
-        node.data_dir = disk.path().join("data");
-        node.disk_full_percent = 95; // the default
-    });
-    let n1 = &cluster.nodes[0].address;
-    let prometheus = Prometheus::watch_targets(std::slice::from_ref(n1), Disk::Private);
-    let (ballast, space) = (disk.path().join("ballast"), statvfs(disk.path()).unwrap());
-    let bytes = space.f_bfree * space.f_frsize - (6 << 20);
-    fallocate(fs::File::create(&ballast).unwrap(), FallocateFlags::empty(), 0, bytes).unwrap();
-    prometheus.expect(&[("KvdDiskFillsUp", n1), ("KvdDiskFull", n1)]);
-    fs::remove_file(ballast).unwrap();
-    prometheus.wait_until_quiet();
-}
-
 #[test(needs(PROMETHEUS, PRELOAD))]
 fn region_outage_and_its_backlog_raise_alerts() {
     let dir = tempfile::tempdir().unwrap();
@@ -189,7 +123,10 @@ fn region_outage_and_its_backlog_raise_alerts() {
     assert!(cluster.nodes[0].stop().success());
     cluster.nodes.iter_mut().for_each(|node| node.env.retain(|it| !past.contains(it)));
     cluster.nodes[0].start();
-    prometheus.expect(&[("KvdRegionUnreachable", "region us"), ("KvdRegionBehind", "Region us")]);
+    prometheus.expect(&[
+        ("KvdConditionCritical", "REGION_UNREACHABLE"),
+        ("KvdRegionBehind", "Region us"),
+    ]);
 
     run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     cluster.nodes[1].start();
@@ -212,36 +149,11 @@ fn wiped_database_that_cannot_recover_raises_an_alert() {
 }
 
 #[test(needs(PROMETHEUS))]
-fn corrupt_record_raises_an_alert() {
-    let mut cluster = Cluster::start(2);
-    run_ok(cluster.kvctl(&["put", "k", &make_marker_value(0)]));
-    let prometheus = Prometheus::watch(&cluster);
-    assert!(cluster.nodes[1].stop().success());
-    assert!(corrupt_value(&cluster.nodes[1].data_dir.join("store"), 0) > 0);
-    cluster.nodes[1].start();
-    wait_until_all_up(&cluster);
-    run_ok(cluster.kvctl(&["scrub", "start"]));
-    prometheus.expect(&[("KvdDamagedRecords", &cluster.nodes[1].address)]);
-}
-
-#[test(needs(PROMETHEUS))]
-fn lost_key_raises_an_alert() {
-    let mut cluster = Cluster::start(1);
-    run_ok(cluster.kvctl(&["put", "k", &make_marker_value(0)]));
-    let prometheus = Prometheus::watch(&cluster);
-    assert!(cluster.nodes[0].stop().success());
-    assert!(corrupt_value(&cluster.nodes[0].data_dir.join("store"), 0) > 0);
-    cluster.nodes[0].start();
-    run_ok(cluster.kvctl(&["scrub", "start"]));
-    prometheus.expect(&[("KvdKeysLost", "lost on every replica")]);
-}
-
-#[test(needs(PROMETHEUS))]
 fn expiring_certificate_raises_an_alert() {
     let metrics = reserve_address();
     let cluster =
         Cluster::start_tls_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
-    let prometheus = Prometheus::watch_targets(std::slice::from_ref(&metrics), Disk::Shared);
+    let prometheus = Prometheus::watch_targets(std::slice::from_ref(&metrics));
     let (ca, certs) = (Ca::new("short-lived"), cluster.dir().join("certs"));
     fs::write(certs.join("ca.pem"), ca.pem()).unwrap();
     let mut spec = CertSpec::node("n1");
@@ -259,33 +171,18 @@ fn expiring_ca_that_only_one_node_has_loaded_raises_alerts() {
         node.env.push(("KVD_METRICS_LISTEN", address.clone()));
         metrics.push(address);
     });
-    let prometheus = Prometheus::watch_targets(&metrics, Disk::Shared);
+    let prometheus = Prometheus::watch_targets(&metrics);
     let (ca, certs) =
         (Ca::create_root(&CertSpec::client("short-lived")), cluster.dir().join("certs"));
     let bundle = fs::read_to_string(certs.join("ca.pem")).unwrap() + ca.pem();
     fs::write(certs.join("ca.pem"), bundle).unwrap();
     run_ok(cluster.kvctl(&["certs", "reload", "--node", "n2"]));
-    prometheus.expect(&[("KvdTrustDiffers", "different ca files")]);
+    prometheus.expect(&[("KvdConditionLasting", "TRUST_DIFFERS")]);
     let mut spec = CertSpec::node("n1");
     spec.not_after += Duration::from_secs(365 * 86_400);
     ca.issue_certificate(&certs, "n1", &spec);
     cluster.nodes[0].signal(Signal::HUP);
     prometheus.expect(&[("KvdCertificateEnds", &metrics[0])]);
-}
-
-#[test(needs(PROMETHEUS))]
-#[ignore = "a node reports a stall only after a minute; .ci/release runs this test"]
-fn stalled_rebalancing_raises_an_alert() {
-    let mut cluster = Cluster::start(4);
-    put_all(&cluster, &cluster.client(0), "default", 50, "v");
-    let prometheus = Prometheus::watch(&cluster);
-    // n4 cannot finish leaving while a node that takes over its partitions is down.
-    cluster.nodes[2].kill();
-    cluster.wait_until_up(0, &["n1", "n2", "n4"]);
-    let client = cluster.client(0);
-    let plan = request_plan(&cluster, &client, vec![make_remove_change("n4", false)]);
-    try_apply_plan(&cluster, &client, &plan, &[]).unwrap();
-    prometheus.expect(&[("KvdMovesStuck", "Rebalancing is stalled")]);
 }
 
 #[test(needs(PROMETHEUS))]

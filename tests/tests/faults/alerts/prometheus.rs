@@ -20,21 +20,11 @@ pub(super) const RULES: &str = "kvd/packaging/monitoring/alerts.yml";
 /// The time limit for an alert to fire. It exceeds the longest `for` duration in the rules.
 const FIRING_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 
-/// The kind of file system that holds the nodes' data.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Disk {
-    /// The test machine's disk, which may be nearly full. Its alert is ignored.
-    Shared,
-    /// A file system that the test mounted.
-    Private,
-}
-
 /// A running server, which is killed on drop.
 pub(super) struct Prometheus {
     child: Child,
     address: String,
     targets: usize,
-    disk: Disk,
     dir: TempDir,
 }
 
@@ -42,11 +32,11 @@ impl Prometheus {
     /// Starts to scrape every node, and waits until no alert is active.
     pub(super) fn watch(cluster: &Cluster) -> Self {
         let targets = Vec::from_iter(cluster.nodes.iter().map(|it| it.address.clone()));
-        Self::watch_targets(&targets, Disk::Shared)
+        Self::watch_targets(&targets)
     }
 
     /// Starts to scrape `targets`, and waits until no alert is active.
-    pub(super) fn watch_targets(targets: &[String], disk: Disk) -> Self {
+    pub(super) fn watch_targets(targets: &[String]) -> Self {
         PROMETHEUS.assert_declared();
         let (dir, address) = (tempfile::tempdir().unwrap(), reserve_address());
         // JSON is a subset of YAML.
@@ -64,7 +54,7 @@ impl Prometheus {
             .stderr(File::create(dir.path().join("log")).unwrap())
             .spawn()
             .unwrap();
-        let mut server = Self { child, address, targets: targets.len(), disk, dir };
+        let mut server = Self { child, address, targets: targets.len(), dir };
         eventually("Prometheus to start", || {
             let log = fs::read_to_string(server.dir.path().join("log")).unwrap();
             assert!(server.child.try_wait().unwrap().is_none(), "{log}");
@@ -82,8 +72,8 @@ impl Prometheus {
             let is_ignored = |alert: &Value| {
                 // A new cluster has 36 hours to make its first backup.
                 (alert["labels"]["backup"] == "missing" && alert["state"] == "pending")
-                    || (self.disk == Disk::Shared
-                        && alert["labels"]["alertname"] == "KvdDiskFillsUp")
+                    // The test machine's disk may be nearly full.
+                    || alert["labels"]["code"] == "DISK_FILLING"
             };
             (is_scraped && self.get("alerts")?["alerts"].as_array()?.iter().all(is_ignored))
                 .then_some(())

@@ -29,7 +29,7 @@ fn wait_for_outage(simulation: &Simulation, is_expected: impl Fn(&Outage) -> boo
 fn assert_is_blocked(simulation: &Simulation, guard: &str) {
     time::sleep(Duration::from_secs(60));
     assert!(!wait_for_outage(simulation, |it| it.blocked_by.contains(guard)).out);
-    assert!(simulation.view(0).verdict.unwrap().impact.contains(guard));
+    assert!(simulation.view(0).verdict.unwrap().headline.contains(guard));
 }
 
 #[test(long)]
@@ -158,7 +158,7 @@ fn long_outage_suggests_the_setting() {
     for is_suggested in [false, true] {
         time::sleep(Duration::from_secs(16 * 60));
         assert_eq!(
-            simulation.view(0).verdict.unwrap().impact.contains("--out-after"),
+            simulation.view(0).verdict.unwrap().headline.contains("--out-after"),
             is_suggested
         );
     }
@@ -180,7 +180,7 @@ fn reason_for_not_marking_nodes_out_is_reported_once() {
     simulation.configure(ClusterSettings { out_after_ms: Some(10_000), ..Default::default() });
     (4..7).for_each(|index| simulation.crash(index));
     time::sleep(Duration::from_secs(30));
-    let impact = simulation.view(0).verdict.unwrap().impact;
-    assert_eq!(impact.matches("will not be marked out").count(), 1, "{impact}");
-    assert!(impact.contains("the same applies to"), "{impact}");
+    let headline = simulation.view(0).verdict.unwrap().headline;
+    assert_eq!(headline.matches("will not be marked out").count(), 1, "{headline}");
+    assert!(headline.contains("the same applies to"), "{headline}");
 }

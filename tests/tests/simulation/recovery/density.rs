@@ -3,8 +3,7 @@
 use crate::simulation::{Simulation, make_keyspace};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    Change, ClusterSettings, GetClusterRequest, Keyspace, Mode, PutManyRequest, PutRequest,
-    RepairRequest,
+    Change, ClusterSettings, Keyspace, Mode, PutManyRequest, PutRequest, RepairRequest,
 };
 use std::time::Duration;
 use tests::rng::choose_test_seed;
@@ -76,21 +75,15 @@ fn status_shows_the_backlog_that_waits_for_a_node() {
     load(&simulation, 20, Some(10_000));
     simulation.crash(2);
     time::sleep(Duration::from_secs(120));
-    let impact = |simulation: &Simulation| {
-        let view = simulation
-            .block_on(simulation.client(0).admin().get_cluster(GetClusterRequest::default()));
-        view.unwrap().into_inner().verdict.unwrap().impact
-    };
-    let notice = "tombstone collection is waiting for n3 (start n3, or run kvctl nodes remove n3 \
-                  --dead if it is permanently lost), and the affected nodes store 40 deleted or \
-                  expired records";
-    assert!(impact(&simulation).contains(notice), "{}", impact(&simulation));
+    let blocked = simulation.expect_condition(kvd_conditions::Kind::CollectionBlocked, 0, "n3");
+    assert_eq!(blocked.impact, "the affected nodes store 40 deleted or expired records");
+    assert_eq!(blocked.remedy.unwrap().command, "kvctl nodes remove n3 --dead --dry-run");
     simulation.restart(2);
     time::sleep(Duration::from_secs(120));
     eventually("the backlog to end", || {
         simulation.node(0).status.backlog().is_none().then_some(())
     });
-    assert!(!impact(&simulation).contains("collection"));
+    assert!(!simulation.view(0).verdict.unwrap().headline.contains("collection"));
 }
 
 #[test]

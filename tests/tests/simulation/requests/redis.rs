@@ -4,11 +4,11 @@
 use crate::simulation::harness::network::REDIS_PORT;
 use crate::simulation::{Simulation, ip_of, make_keyspace};
 use futures_util::future::{join, join_all};
+use kvd_conditions::Kind;
 use proto::dial::{Dial, Stream};
-use proto::v1::{Change, GetClusterRequest, Mode, RedisDatabase, change};
+use proto::v1::{Change, Mode, RedisDatabase, change};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tests::eventually;
 use tests::redis::encode_command;
 use tests::rng::choose_test_seed;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -117,12 +117,8 @@ fn slow_transaction_is_reported_and_concurrent_keys_makes_it_as_fast_as_a_pipeli
         started.elapsed()
     };
     increment("serial", true);
-    let verdict = eventually("the transaction to be reported", || {
-        let mut admin = simulation.client(1).admin();
-        let view = simulation.block_on(admin.get_cluster(GetClusterRequest::default())).unwrap();
-        view.into_inner().verdict.filter(|it| it.impact.contains("slow without --concurrent-keys"))
-    });
-    assert!(verdict.next.ends_with("--multi-key-scripts --concurrent-keys"), "{verdict:?}");
+    let slow = simulation.expect_condition(Kind::RedisTransactionsSlow, 1, "n1");
+    assert!(slow.remedy.unwrap().command.ends_with("--multi-key-scripts --concurrent-keys"));
     map_database(&simulation, RedisDatabase { concurrent_keys: true, ..Default::default() });
     let (pipeline, transaction) = (increment("pipeline", false), increment("transaction", true));
     assert!(transaction <= pipeline * 3 / 2, "{transaction:?}, and {pipeline:?} for a pipeline");

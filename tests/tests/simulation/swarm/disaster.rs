@@ -355,7 +355,13 @@ impl Run<'_> {
             report::fail("node liveness", format!("{} has exited", member.name));
         }
         let view = self.simulation.view(SURVIVOR);
-        if view.verdict.unwrap().level() == Level::Critical || !view.ops.is_empty() {
+        // The plans have announced any data loss, which only a restore from a backup resolves.
+        let losses = [kvd_conditions::Kind::KeysLost, kvd_conditions::Kind::KeysMayBeMissing];
+        let is_critical = view.health.unwrap().conditions.iter().any(|condition| {
+            condition.level() == Level::Critical
+                && losses.iter().all(|it| it.code() != condition.code)
+        });
+        if is_critical || !view.ops.is_empty() {
             return Err("the cluster is critical, or an operation is in progress".into());
         }
         for keyspace in cluster.layout.keyspaces().values() {

@@ -1,9 +1,10 @@
-//! An operator who does only what the health summary and the errors advise. The operator knows which
+//! An operator who does only what the conditions and the errors advise. The operator knows which
 //! nodes are permanently lost, but nothing else about the cluster.
 
 use super::report::{self, Milestone};
 use crate::simulation::{Simulation, index_of_name, name_of};
-use proto::v1::{ApplyPlanRequest, Change, MakePlanRequest};
+use kvd_conditions::Kind;
+use proto::v1::{ApplyPlanRequest, Change, MakePlanRequest, RemedyAction};
 use std::collections::{BTreeMap, BTreeSet};
 use tests::topology::make_remove_change;
 
@@ -22,30 +23,31 @@ pub(super) struct Responder {
 
 /// Returns the running node that the node `via` suggests stopping, so that it can be removed as dead.
 pub(super) fn find_node_to_stop(simulation: &Simulation, via: usize) -> Option<usize> {
-    let advice = simulation.view(via).verdict.unwrap().next;
-    let (name, _) = advice.split_once(", or stop ")?.1.split_once(',')?;
+    let remedy = simulation.view(via).health.unwrap().next?;
+    let name =
+        remedy.targets.first().filter(|_| remedy.action() == RemedyAction::StopAndRemoveDead)?;
     index_of_name(name).filter(|node| simulation.machines[*node].running().is_some())
 }
 
 impl Responder {
     /// Follows the next step that the node `via` suggests, and returns whether that changed the cluster.
     pub(super) fn follow_advice(&mut self, simulation: &Simulation, via: usize) -> bool {
-        let verdict = simulation.view(via).verdict.unwrap();
-        report::log(format_args!("{} reports {verdict:?}", name_of(via)));
-        if verdict.next.contains("remove its nodes with --dead") {
-            let other_side = self.lost.iter().map(|node| name_of(*node));
-            let named = other_side
-                .filter(|name| verdict.headline.split([' ', ',', ';']).any(|word| word == name));
-            let changes = Vec::from_iter(named.map(|name| make_remove_change(&name, true)));
-            return !changes.is_empty() && self.apply(simulation, via, changes);
-        }
-        let Some((_, arguments)) = verdict.next.split_once("kvctl nodes remove ") else {
-            return false;
+        let view = simulation.view(via);
+        report::log(format_args!("{} reports {:?}", name_of(via), view.verdict));
+        let health = view.health.unwrap();
+        let Some(remedy) = health.next else { return false };
+        let (names, is_dead) = match remedy.action() {
+            // The operator keeps this side, whichever side the node prefers.
+            RemedyAction::AbandonSide => {
+                let mut conditions = health.conditions.into_iter();
+                (conditions.find(|it| it.code == Kind::ClusterSplit.code()).unwrap().subjects, true)
+            }
+            RemedyAction::RemoveDead | RemedyAction::StopAndRemoveDead => (remedy.targets, true),
+            RemedyAction::Remove => (remedy.targets, false),
+            _ => return false,
         };
-        let is_dead = arguments.contains("--dead");
         let is_lost = |name: &str| self.lost.iter().any(|node| name_of(*node) == name);
-        let names = arguments.split(' ').filter(|word| !word.starts_with("--"));
-        let names = names.filter(|name| is_lost(name) == is_dead);
+        let names = names.iter().filter(|name| is_lost(name) == is_dead);
         let changes = Vec::from_iter(names.map(|name| make_remove_change(name, is_dead)));
         !changes.is_empty() && self.apply(simulation, via, changes)
     }

@@ -3,7 +3,7 @@
 use super::journal::{Journal, Stage};
 use super::reservation::Reservation;
 use crate::commands::cluster::nodes::find_node;
-use crate::commands::cluster::{fresh_view, ring, safety};
+use crate::commands::cluster::{conditions, fresh_view, ring, safety};
 use crate::commands::topology::members::{describe_catch_up, set_draining};
 use crate::commands::topology::propose::{apply_unattended, create_plan, retry_while_unsettled};
 use crate::config::Settings;
@@ -16,7 +16,7 @@ use crate::time::{format_time_of_day, now_ms};
 use futures_util::{StreamExt, stream};
 use proto::duration;
 use proto::format::counted;
-use proto::v1::{Change, ClusterView, GetSafetyRequest, HoldNode, NodeState, NodeView, change};
+use proto::v1::{Change, ClusterView, HoldNode, NodeState, NodeView, change};
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
@@ -326,12 +326,12 @@ pub(super) async fn find_risk(
     if let Some(running) = safety::describe_running_node(connection, &view, &names).await {
         return Ok(Some(running));
     }
-    let stop = nodes.iter().map(|node| node.name.clone()).collect();
-    let request = GetSafetyRequest { stop, ..Default::default() };
-    let safety = safety::fetch_safety_report(connection, request).await?.together;
-    let safety = safety.ok_or_else(|| Failure::internal("the safety report has no result"))?;
+    let safety = safety::fetch_joint_safety(connection, &view, &names).await?;
     if safety.safe || safety.down {
         return Ok(None);
+    }
+    if let Some(blocker) = conditions::describe_blocker(&view, &safety) {
+        return Ok(Some(blocker));
     }
     let down = Vec::from_iter(names.iter().filter(|name| safety::is_unreachable(&view, name)));
     Ok(Some(match down.first() {

@@ -131,7 +131,7 @@ pub(crate) async fn check_claim(
 }
 
 /// Describes a rejected process for operators.
-pub fn describe_duplicate(DuplicateNode { node, address }: &DuplicateNode) -> String {
+fn describe_duplicate(DuplicateNode { node, address }: &DuplicateNode) -> String {
     let address = if address.is_empty() { "an unknown address" } else { address };
     format!("rejected a process at {address} that claims to be {node}")
 }

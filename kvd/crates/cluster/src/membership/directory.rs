@@ -6,7 +6,6 @@ use super::monitor::list_link_faults;
 use crate::node::peer::Peer;
 use crate::node::wire::{sickness_from_wire, sickness_to_wire};
 use crate::node::{Cluster, Node};
-use kvd_core::health::fitness::LINK_DOWN_MS;
 use kvd_core::id::Uid;
 use kvd_core::membership::directory::{Directory, FailedLink, MemberReport, MemberStatus};
 use kvd_core::membership::liveness::State;
@@ -14,6 +13,7 @@ use kvd_core::membership::monitoring::MonitoredMembers;
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use prost::Message;
+use proto::health::LINK_DOWN_MS;
 use proto::v1::{self, Level, MemberReports, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -229,6 +229,7 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         crash_looping: report.status.is_crash_looping,
         has_unrecovered_damage: report.status.has_unrecovered_damage,
         uses_deleted_file: report.status.uses_deleted_file,
+        conditions: report.status.conditions,
         sickness: sickness_to_wire(report.status.sickness).into(),
     }
 }
@@ -244,6 +245,7 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         is_crash_looping: wire.crash_looping,
         has_unrecovered_damage: wire.has_unrecovered_damage,
         uses_deleted_file: wire.uses_deleted_file,
+        conditions: wire.conditions,
         sickness: sickness_from_wire(wire.sickness()),
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };

@@ -2,9 +2,9 @@
 
 use super::{claims, exchange, own_address, unknown_layouts};
 use crate::node::Node;
-use kvd_core::health::summary::format_names;
 use kvd_core::id::ClusterId;
 use kvd_runtime::task::boxed;
+use proto::prose::format_names;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

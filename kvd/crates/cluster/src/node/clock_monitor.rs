@@ -6,7 +6,6 @@
 //! makes the node's time wrong instead of the system clock, so requests wait for that check.
 
 use super::Node;
-use kvd_core::health::summary::describe_clock_offset;
 use kvd_core::id::Uid;
 use kvd_core::membership::clock_vote::{self, ClockDecision, Clocks, ROUND_TRIP_MS_MAX};
 use kvd_core::paxos::Lease;
@@ -14,6 +13,7 @@ use kvd_core::version::hlc;
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task::boxed;
+use proto::prose::describe_clock_offset;
 use proto::v1::{BeatAnswer, Level};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,6 +8,7 @@
 use super::call_flow::flow_of;
 use kvd_core::admission::fair_queue::FairQueue;
 use kvd_core::admission::has_queue_space;
+use kvd_core::membership::starvation::describe_timeout;
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task;
@@ -230,8 +231,7 @@ impl CallQueue {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(CallError::Lost("connection lost".into())),
             Err(_) => {
-                let waited = started.elapsed().as_millis();
-                Err(CallError::Lost(format!("did not respond within {waited} ms")))
+                Err(CallError::Lost(describe_timeout(deadline - started, deadline.elapsed())))
             }
         }
     }

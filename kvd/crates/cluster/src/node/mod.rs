@@ -35,7 +35,7 @@ pub mod rejoin;
 pub mod resolver;
 pub mod script_locks;
 mod security;
-mod status;
+pub mod status;
 pub mod survey;
 pub mod vitals;
 pub mod wire;
@@ -319,6 +319,7 @@ impl Node {
             uses_deleted_file: self.store.damage().uses_deleted_file(),
             is_clock_skewed: self.clock.offset_ms() != 0,
             sickness: self.vitals.health().sickness,
+            conditions: self.status.own_conditions().gossiped,
             has_link_faults: false, // set by the member directory, which alone reports it
         }
     }

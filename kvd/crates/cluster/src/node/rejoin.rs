@@ -4,12 +4,12 @@
 use super::peer::Peer;
 use super::{Cluster, Node};
 use arc_swap::ArcSwapOption;
-use kvd_core::health::summary::format_names;
 use kvd_core::id::Uid;
 use kvd_core::membership::rejoin::{LocalState, PeerContact, Progress, evaluate};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use proto::prose::format_names;
 use proto::v1::Level;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
-use proto::v1::{CollectionBacklog, NodeStats, PairCheck};
+use proto::v1::{CollectionBacklog, ConditionStart, NodeStats, PairCheck};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -25,6 +25,17 @@ pub struct StatusReporter {
     peer_poll: tokio::sync::Mutex<()>,
     quarantine_bytes: AtomicU64,
     backlog: Mutex<CollectionBacklog>,
+    conditions: Mutex<Arc<OwnConditions>>,
+}
+
+/// The health conditions that this node has observed itself.
+#[derive(Default)]
+pub struct OwnConditions {
+    pub starts: Vec<ConditionStart>,
+    /// The bitmap that the member directory publishes.
+    pub gossiped: u64,
+    /// Whether the last corruption was found so long ago that it is no longer reported.
+    pub is_corruption_old: bool,
 }
 
 /// The statistics that all brief heartbeats share, and the anti-entropy results for all peers.
@@ -68,6 +79,14 @@ impl StatusReporter {
 
     pub fn update_backlog(&self, update: impl FnOnce(&mut CollectionBacklog)) {
         update(&mut self.backlog.lock());
+    }
+
+    pub fn own_conditions(&self) -> Arc<OwnConditions> {
+        Arc::clone(&self.conditions.lock())
+    }
+
+    pub fn set_own_conditions(&self, conditions: OwnConditions) {
+        *self.conditions.lock() = Arc::new(conditions);
     }
 
     fn cached_stats(&self) -> Arc<SharedStats> {

@@ -73,7 +73,7 @@ impl ScanExecutor {
     ) -> Result<ScanReply, Failure> {
         let outcome = scan_page(self, request, started).await.map_err(errors::into_read_failure);
         if let Err(failure) = &outcome {
-            self.node.stats.count_failure(failure);
+            self.node.stats.record_overload(failure);
         }
         outcome
     }

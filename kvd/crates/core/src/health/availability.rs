@@ -565,7 +565,7 @@ fn compute_quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i3
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::summary::{QuorumMargins, compute_margins};
+    use crate::health::margins::{QuorumMargins, compute_margins};
     use crate::id::RequestId;
     use crate::placement::layout::samples::{sample_keyspace, sample_members};
     use crate::placement::layout::{Change, Layout};

@@ -9,18 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of link faults that a node reports.
 pub const LINK_FAULTS_MAX: usize = 16;
 
-/// The time after which a failed link is reported to all members. Until then, the node at its other
-/// end may yet be declared down, which would explain the failure.
-pub const LINK_DOWN_MS: u64 = 10_000;
-
 /// The maximum number of nodes with faulty links that are evaluated separately, which examines the whole
 /// ring each time. The result for the others errs on the side of caution.
 const LINK_ENDS_MAX: usize = 8;
 
 /// What is known about a node that is up.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Condition {
-    /// The node is sick, or did not respond to a request for its link faults.
+pub enum Reliability {
+    /// The node has a condition that counts as a stop, or did not report its link faults.
     Unreliable,
     /// The node works, except for its links to these nodes.
     FaultyLinks(Vec<Uid>),
@@ -36,13 +32,13 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Combines `present` with the condition of each node that is up.
-    pub fn new(present: &NodeStates, mut condition_of: impl FnMut(Uid) -> Condition) -> Self {
+    /// Combines `present` with the reliability of each node that is up.
+    pub fn new(present: &NodeStates, mut reliability_of: impl FnMut(Uid) -> Reliability) -> Self {
         let (mut states, mut faulty_links) = (present.clone(), BTreeSet::new());
         for &uid in &present.up {
-            match condition_of(uid) {
+            match reliability_of(uid) {
                 // A full list may have been truncated.
-                Condition::FaultyLinks(others) if others.len() < LINK_FAULTS_MAX => {
+                Reliability::FaultyLinks(others) if others.len() < LINK_FAULTS_MAX => {
                     faulty_links.extend(others.iter().map(|it| [uid.min(*it), uid.max(*it)]));
                 }
                 _ => _ = states.drained.insert(uid),
@@ -123,15 +119,15 @@ mod tests {
         let uids = Vec::from_iter(history.members().iter().map(|member| member.uid));
         let up = BTreeSet::from_iter(uids.clone());
         let present = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
-        let is_safe = |condition: Condition| {
+        let is_safe = |condition: Reliability| {
             let fitness = Fitness::new(&present, |uid| match uid == uids[1] {
                 true => condition.clone(),
-                false => Condition::FaultyLinks(Vec::new()),
+                false => Reliability::FaultyLinks(Vec::new()),
             });
             fitness.evaluate_joint_stop(&history, &[uids[0]].into()).is_safe()
         };
-        assert!(is_safe(Condition::FaultyLinks(vec![uids[0]; LINK_FAULTS_MAX - 1])));
-        assert!(!is_safe(Condition::FaultyLinks(vec![uids[0]; LINK_FAULTS_MAX])));
-        assert!(!is_safe(Condition::Unreliable));
+        assert!(is_safe(Reliability::FaultyLinks(vec![uids[0]; LINK_FAULTS_MAX - 1])));
+        assert!(!is_safe(Reliability::FaultyLinks(vec![uids[0]; LINK_FAULTS_MAX])));
+        assert!(!is_safe(Reliability::Unreliable));
     }
 }

@@ -14,7 +14,7 @@
 //! | [`suspicion`] | Nodes that are unreachable but not yet declared down |
 //! | [`crashes`] | Detection of crash loops |
 //! | [`fitness`] | The effect of sick nodes and faulty links on stop safety |
-//! | [`summary`] | The health summary: severity, impact and next step |
+//! | [`margins`] | The number of partitions in which a keyspace fails or has no spare replica |
 //! | [`heavy_hitters`] | The most frequent keys and clients |
 //! | [`usage`] | The number and size of a keyspace's live keys |
 
@@ -26,10 +26,10 @@ pub mod forecast;
 pub mod heavy_hitters;
 pub mod holders;
 pub mod lag;
+pub mod margins;
 pub mod plan_risk;
 pub mod rereplication;
 pub mod safety;
-pub mod summary;
 pub mod suspicion;
 pub mod sweep;
 pub mod usage;

@@ -3,10 +3,10 @@
 //! A member that is out remains a member, so a wrong decision costs only data transfers. The guards
 //! prevent transfers that could not complete or that would overload the remaining nodes.
 
-use crate::health::summary::format_duration;
 use crate::id::Uid;
 use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Layout, Member};
+use proto_base::prose::format_duration;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 

@@ -6,7 +6,6 @@ use crate::health::availability::{
     NodeStates, NodeStatesView, Partition, PartitionView, iter_view_regions,
 };
 use crate::health::lag::{DataGap, Evidence};
-use crate::health::summary::Severity;
 use crate::health::sweep::{map_keyspaces, map_partitions, to_mask};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
@@ -225,6 +224,17 @@ pub fn compute_quorum_availability(
 pub fn count_live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
     let states = NodeStates { up: up.clone(), ..NodeStates::default() };
     map_partitions(history, keyspace, &states, |partition, _| partition.count_live_copies(up))
+}
+
+/// The severity of a partition's state.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Severity {
+    /// All replicas are live.
+    Ok,
+    /// All requests are served, but with reduced redundancy.
+    Degraded,
+    /// Some requests fail.
+    Critical,
 }
 
 /// Returns the severity of each partition of a keyspace. A partition is critical if some requests

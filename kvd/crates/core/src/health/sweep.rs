@@ -5,7 +5,7 @@
 //! pattern of states. There are few patterns, even if a whole zone or region is down.
 
 use super::availability::{NodeStates, NodeStatesView, Partition, iter_view_regions};
-use super::summary::{QuorumMargins, compute_margins};
+use super::margins::{QuorumMargins, compute_margins};
 use crate::id::KeyspaceId;
 use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Member, Mode, REPLICAS_MAX, RegionId};

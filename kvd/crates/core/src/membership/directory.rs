@@ -38,6 +38,9 @@ pub struct MemberStatus {
     pub has_unrecovered_damage: bool,
     /// Whether one of the member's open data files has been deleted.
     pub uses_deleted_file: bool,
+    /// A bitmap of the member's other health conditions. Nodes of 0.11.0 drop it when they relay a
+    /// report. It is the last field so that the complete report is the greater one.
+    pub conditions: u64,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

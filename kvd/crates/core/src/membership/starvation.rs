@@ -4,6 +4,8 @@
 //! reopening their links costs more CPU time, which can keep a large cluster from ever recovering.
 //! The approach follows the local health multiplier of Lifeguard (Dadgar et al., 2018).
 
+use std::time::Duration;
+
 /// The timer delay that adds 1 to the timeout multiplier.
 const DELAY_STEP_MS: u64 = 25;
 
@@ -30,9 +32,34 @@ impl StarvationMonitor {
     }
 }
 
+/// The timer delay from which a timeout is attributed to this node instead of its peer.
+const STALL_MIN: Duration = Duration::from_millis(250);
+
+/// Describes why a call timed out, as a phrase that follows the peer's name. The peer had `allowed`
+/// to respond, and this node noticed the timeout `late` after the deadline.
+pub fn describe_timeout(allowed: Duration, late: Duration) -> String {
+    if allowed < Duration::from_millis(1) {
+        "had no time to respond, because the request reached its deadline on this node".to_owned()
+    } else if late >= STALL_MIN {
+        format!("may have responded, but this node stalled for at least {} ms", late.as_millis())
+    } else {
+        format!("did not respond within {} ms", allowed.as_millis())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn peer_is_blamed_only_if_this_node_was_waiting_for_it() {
+        let describe = |allowed_ms, late_ms| {
+            describe_timeout(Duration::from_millis(allowed_ms), Duration::from_millis(late_ms))
+        };
+        assert_eq!(describe(600, 3), "did not respond within 600 ms");
+        assert!(describe(0, 3).starts_with("had no time to respond"));
+        assert!(describe(600, 900).ends_with("this node stalled for at least 900 ms"));
+    }
 
     #[test]
     fn multiplier_rises_immediately_and_falls_gradually() {

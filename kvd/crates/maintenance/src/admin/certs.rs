@@ -1,8 +1,8 @@
 //! Admin commands that report the status of the TLS certificates, and reload the certificates and
 //! the access control file.
 
-use super::trust::{self, Differences};
 use kvd_cluster::node::{Node, survey};
+use kvd_conditions::TrustDifferences;
 use kvd_net::access::Access;
 use kvd_net::access::audit::Caller;
 use kvd_net::errors::Failure;
@@ -50,8 +50,9 @@ pub async fn handle_certs_request(
         outcome.unwrap_or_else(|error| CertsView { node, error, ..Default::default() })
     };
     let mut nodes: Vec<CertsView> = responses.into_iter().map(view).collect();
-    let differences =
-        Differences::find(nodes.iter().filter_map(|view| Some((view.node.as_str(), view.trust?))));
+    let differences = TrustDifferences::find(
+        nodes.iter().filter_map(|view| Some((view.node.as_str(), view.trust?))),
+    );
     for view in &mut nodes {
         view.cas_differ = differences.cas.contains(&view.node);
         view.access_differs = differences.access.contains(&view.node);
@@ -70,7 +71,7 @@ pub fn handle_local_certs_call(node: &Node, params: CertsCall) -> CertsView {
         read_at_ms: node.security.loaded_at_ms(),
         access: node.security.access.load().is_enabled(),
         tokens: node.security.access.load().token_count() as u32,
-        trust: Some(trust::report_local(node)),
+        trust: Some(report_trust(node)),
         error,
         files_error: check_files(node).err().unwrap_or_default(),
         ..Default::default()
@@ -182,6 +183,14 @@ pub(super) fn find_overdue_expiry(node: &Node) -> Option<u64> {
         .map(|at| (at.max(0) as u64).saturating_mul(1000));
     let notice_ms = (until_ms.saturating_sub(from_ms) / 4).min(WARN_BEFORE.as_millis() as u64);
     (clock::now_ms() + notice_ms >= until_ms).then_some(until_ms)
+}
+
+/// Returns the digests of the files that this node has loaded.
+pub(super) fn report_trust(node: &Node) -> proto::v1::Trust {
+    proto::v1::Trust {
+        ca_digest: node.security.tls.as_ref().map_or(0, |tls| tls.current().ca_digest),
+        access_digest: node.security.access.load().digest(),
+    }
 }
 
 /// Warns when the node's certificate chain is about to expire. Runs until the node stops.

@@ -4,6 +4,9 @@
 //! |---|---|
 //! | `status` | The statistics that a node reports about itself |
 //! | `view` | The cluster view from this node |
+//! | `members` | The state and statistics of each member |
+//! | `facts` | The input to the health conditions that a cluster view does not contain |
+//! | `own_conditions` | The start times of this node's conditions, and their publication through gossip |
 //! | `page` | The nodes that a cluster view lists |
 //! | `observations` | The lag and liveness of a node, as the other members report them |
 //! | `zones` | Node counts by zone |
@@ -18,11 +21,8 @@
 //! | `hot` | Detection of hot keys and key groups |
 //! | `traffic` | The clients and keys that cause the load |
 //! | `backups` | The time of the last complete backup |
-//! | `warnings` | Additions to the health summary |
-//! | `recovery` | Advice for permanent failures and split clusters |
 //! | `usage` | The size and request rates of each keyspace |
 //! | `certs` | Certificate status and reloading |
-//! | `trust` | Differences between the CAs and access rules of nodes |
 
 pub mod backups;
 pub mod certs;
@@ -30,11 +30,13 @@ pub mod compact;
 pub mod disk;
 pub mod drain;
 pub mod events;
+mod facts;
 pub mod hot;
 pub mod loss;
+mod members;
 mod observations;
+pub mod own_conditions;
 pub mod page;
-mod recovery;
 pub mod regions;
 pub mod reservation;
 pub mod rollcall;
@@ -42,9 +44,7 @@ pub mod safety;
 pub mod status;
 mod suspects;
 pub mod traffic;
-pub mod trust;
 pub mod usage;
 pub mod view;
 mod view_detail;
-mod warnings;
 mod zones;

@@ -1,13 +1,14 @@
 //! Validates a requested page of nodes, and selects the nodes that a cluster view lists.
 
-use kvd_cluster::node::{Cluster, Node, presence};
+use super::facts;
+use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::holders::find_hint_holders;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Member, NAME_BYTES_MAX};
 use kvd_net::errors::{self, Failure};
 use proto::natural;
-use proto::v1::NodePage;
+use proto::v1::{Level, NodePage};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of nodes in a page, and of names in its filter.
@@ -80,27 +81,8 @@ pub(super) fn select_nodes(node: &Node, cluster: &Cluster, page: &NodePage) -> S
     let region = cluster.layout.region_id(&page.region);
     members.retain(|it| page.region.is_empty() || it.region == region);
     if page.unhealthy {
-        let up = presence::list_up_members(node, cluster);
-        let states = presence::classify_members(node, cluster, up);
-        let is_clock_skewed = |uid: &Uid| {
-            cluster
-                .peers
-                .get(uid)
-                .map_or_else(|| node.clock.offset_ms() != 0, |it| it.is_clock_skewed())
-        };
-        let needs_operator = |uid: &Uid| {
-            let peer = cluster.peers.get(uid);
-            let status = peer.map_or_else(|| node.member_status(), |peer| peer.status());
-            status.is_crash_looping || status.has_unrecovered_damage || status.uses_deleted_file
-        };
-        members.retain(|Member { uid, .. }| {
-            !states.read_eligible.contains(uid) // includes the nodes that are not up
-                || states.full.contains(uid)
-                || states.drained.contains(uid)
-                || presence::get_sickness(node, cluster, *uid).is_some()
-                || is_clock_skewed(uid)
-                || needs_operator(uid)
-        });
+        let kinds = facts::classify_members(node, cluster);
+        members.retain(|member| kinds.get(&member.uid).is_none_or(|it| it.level() != Level::Ok));
     }
     let default_limit = if cluster.is_sparse { SPARSE_PAGE_NODES } else { usize::MAX };
     let next_page = cut_page(&mut members, page, default_limit);

@@ -4,12 +4,11 @@ use super::view_detail::Detail;
 use kvd_cluster::node::Cluster;
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::find_keyspaces_needing_region;
-use kvd_core::health::summary::RegionHealth;
 use kvd_core::health::sweep::find_failing_keyspaces;
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::RegionId;
 use proto::health::displayed_state;
-use proto::v1::{NodeState, NodeStats, NodeView, RegionLink, RegionTraffic, RegionView, Verdict};
+use proto::v1::{NodeState, NodeStats, NodeView, RegionLink, RegionTraffic, RegionView};
 use std::collections::BTreeSet;
 
 /// Summarizes this node's connections to each other region.
@@ -108,26 +107,4 @@ fn build_link(cluster: &Cluster, senders: &[&NodeView], to: &RegionId) -> Region
 /// Returns the smaller of two values, where 0 stands for an unknown value.
 fn min_nonzero(one: u64, other: u64) -> u64 {
     if one.min(other) == 0 { one.max(other) } else { one.min(other) }
-}
-
-/// Returns the input from which the health summary names the regions in which requests fail.
-pub(super) fn collect_region_health(regions: &[RegionView]) -> Vec<RegionHealth> {
-    let reachable = regions.iter().filter(|region| regions.len() > 1 && region.nodes_up > 0);
-    let to_health = |region: &RegionView| RegionHealth {
-        name: region.name.clone(),
-        failing_keyspaces: region.failing_keyspaces.clone(),
-    };
-    reachable.map(to_health).collect()
-}
-
-/// Names the regions that are unreachable in the health summary.
-pub(super) fn add_unreachable_regions(mut verdict: Verdict, regions: &[RegionView]) -> Verdict {
-    for region in regions.iter().filter(|region| region.nodes_up == 0) {
-        verdict.headline = format!("region {} is unreachable; {}", region.name, verdict.headline);
-        if !region.keyspaces.is_empty() {
-            verdict.impact += &format!("; requests that need a quorum in {} fail", region.name);
-        }
-        verdict.next = "kvctl regions list".into();
-    }
-    verdict
 }

@@ -1,5 +1,6 @@
 //! Reports which nodes are safe to stop, and how other quorum settings would affect availability.
 
+use super::facts;
 use super::rollcall::{self, PolledFaults};
 use crate::change::regions::apply_replica_counts;
 use crate::change::replication::quorum_to_wire;
@@ -7,16 +8,19 @@ use kvd_cluster::link;
 use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::wire::{layout_to_ref, mode_from_wire, replica_count_from_wire};
 use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_conditions::{Kind, KindSet};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::fitness::{Condition, Fitness};
-use kvd_core::health::safety::compute_quorum_availability;
+use kvd_core::health::fitness::{Fitness, Reliability};
+use kvd_core::health::safety::{StopImpact, compute_quorum_availability};
 use kvd_core::id::Uid;
 use kvd_core::membership::reservation::find_grantors;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
-use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
+use proto::v1::{
+    GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace, StopEffect,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of nodes with link faults that are polled for a report on all nodes. The
@@ -77,15 +81,25 @@ fn evaluate(
         running.up.insert(peer.uid);
         running.drained.insert(peer.uid);
     }
-    let mut fitness = Fitness::new(&running, |uid| observe(node, cluster, &mut polled, uid));
+    let kinds = facts::classify_members(node, cluster);
+    let mut fitness = Fitness::new(&running, |uid| {
+        match find_stop_effect(&kinds, uid, StopEffect::CountsAsStopped) {
+            Some(_) => Reliability::Unreliable,
+            None => observe_links(node, cluster, &mut polled, uid),
+        }
+    });
     fitness.add_unreachable_members(history, |uid| match cluster.peers.get(&uid) {
         // Dashboards poll the report on all nodes, so it must not wait for connection attempts.
         Some(peer) if stopped.is_empty() => link::was_connection_refused(peer),
         _ => refusing.contains(&uid),
     });
-    let together = (!stopped.is_empty()).then(|| evaluate_joint_stop(history, &fitness, stopped));
-    let nodes =
-        if together.is_some() { Vec::new() } else { evaluate_each_node(node, cluster, &fitness) };
+    let together = (!stopped.is_empty())
+        .then(|| stop_to_wire(&fitness.evaluate_joint_stop(history, stopped), &kinds, stopped));
+    let nodes = if together.is_some() {
+        Vec::new()
+    } else {
+        evaluate_each_node(node, cluster, &fitness, &kinds)
+    };
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
         let keyspace = cluster.keyspace(&request.keyspace)?;
@@ -104,10 +118,35 @@ fn evaluate(
     })
 }
 
-/// Returns the condition of a node that is up. `polled` has the link faults of the peers that the
+/// The kinds of conditions that apply to each member.
+type MemberKinds = BTreeMap<Uid, KindSet>;
+
+fn find_stop_effect(kinds: &MemberKinds, uid: Uid, effect: StopEffect) -> Option<Kind> {
+    kinds.get(&uid)?.find_stop_effect(effect)
+}
+
+/// Describes a stop. A condition that requires one of the `stopped` nodes to keep running makes it unsafe.
+fn stop_to_wire(impact: &StopImpact, kinds: &MemberKinds, stopped: &BTreeSet<Uid>) -> NodeSafety {
+    let blocker =
+        stopped.iter().find_map(|uid| find_stop_effect(kinds, *uid, StopEffect::KeepRunning));
+    NodeSafety {
+        safe: impact.is_safe() && blocker.is_none(),
+        partitions: impact.partitions,
+        keyspaces: impact.keyspaces.iter().cloned().collect(),
+        blocked_by: blocker.map_or("", Kind::code).into(),
+        ..NodeSafety::default()
+    }
+}
+
+/// Returns the faulty links of a node that is up. `polled` has the link faults of the peers that the
 /// result must account for. For any other peer without statistics, the link-fault flag in the
 /// member directory is used.
-fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) -> Condition {
+fn observe_links(
+    node: &Node,
+    cluster: &Cluster,
+    polled: &mut PolledFaults,
+    uid: Uid,
+) -> Reliability {
     let faults = match cluster.peers.get(&uid) {
         Some(peer) => polled.remove(&uid).unwrap_or_else(|| {
             let reported = peer.stats().map(|(stats, _)| stats.link_faults);
@@ -116,27 +155,29 @@ fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) 
         }),
         None => Some(list_link_faults(node, cluster)),
     };
-    match faults.filter(|_| presence::get_sickness(node, cluster, uid).is_none()) {
-        Some(faults) => Condition::FaultyLinks(
+    match faults {
+        Some(faults) => Reliability::FaultyLinks(
             faults.iter().filter_map(|fault| Uid::from_slice(&fault.uid)).collect(),
         ),
-        None => Condition::Unreliable,
+        None => Reliability::Unreliable,
     }
 }
 
-fn evaluate_each_node(node: &Node, cluster: &Cluster, fitness: &Fitness) -> Vec<NodeSafety> {
+fn evaluate_each_node(
+    node: &Node,
+    cluster: &Cluster,
+    fitness: &Fitness,
+    kinds: &MemberKinds,
+) -> Vec<NodeSafety> {
     let mut without = fitness.evaluate_each_stop(&cluster.history);
     // Clients treat `down` as permission to stop a node, so it is false if that could break a quorum.
     let down = presence::list_down_members(node, cluster);
     without.retain(|uid, impact| !(down.contains(uid) && impact.is_safe()));
     let members = cluster.history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
-        Some(safety) => NodeSafety {
+        Some(impact) => NodeSafety {
             node: member.name.clone(),
-            safe: safety.is_safe(),
-            down: false,
-            partitions: safety.partitions,
-            keyspaces: safety.keyspaces.iter().cloned().collect(),
+            ..stop_to_wire(impact, kinds, &[member.uid].into())
         },
         None => NodeSafety { node: member.name.clone(), down: true, ..NodeSafety::default() },
     });
@@ -151,20 +192,6 @@ pub(super) fn resolve_names(history: &History, names: &[String]) -> Result<BTree
     let resolve =
         |name: &String| uids.get(name).copied().ok_or_else(|| errors::node_not_found(name));
     names.iter().map(resolve).collect()
-}
-
-fn evaluate_joint_stop(
-    history: &History,
-    fitness: &Fitness,
-    stopped: &BTreeSet<Uid>,
-) -> NodeSafety {
-    let impact = fitness.evaluate_joint_stop(history, stopped);
-    NodeSafety {
-        safe: impact.is_safe(),
-        partitions: impact.partitions,
-        keyspaces: impact.keyspaces.into_iter().collect(),
-        ..NodeSafety::default()
-    }
 }
 
 fn apply_proposed_settings(

@@ -1,13 +1,13 @@
 //! The statistics that a node reports about itself, in every heartbeat and on request.
 
 use crate::admin::reservation::Reservations;
-use crate::admin::{certs, hot};
+use crate::admin::{certs, hot, own_conditions};
 use crate::rebalance::Rebalancer;
 use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
 use kvd_cluster::membership::addresses::describe_dns_failure;
 use kvd_cluster::membership::monitor::list_link_faults;
-use kvd_cluster::node::{Node, recovered_to_wire};
+use kvd_cluster::node::recovered_to_wire;
 use kvd_runtime::{platform, simulation, threads};
 use kvd_storage::Store;
 use kvd_storage::disk::Preallocation;
@@ -33,14 +33,14 @@ pub fn collect_node_stats(
     let recovery = node.read_eligibility.recovery().unwrap_or_default();
     let dns_failure = cluster.as_ref().and_then(|cluster| describe_dns_failure(node, cluster));
     let losses = node.lost_keys.summary();
-    NodeStats {
+    let collected = NodeStats {
         gets: stats.gets.get(),
         puts: stats.puts.get(),
         deletes: stats.deletes.get(),
         failures: stats.failures.get(),
         read_repairs: stats.read_repairs.get(),
         siblings_seen: stats.siblings_seen.get(),
-        trust: Some(super::trust::report_local(node)),
+        trust: Some(certs::report_trust(node)),
         get_latency: Some(histogram::sparse(&stats.get_latency.bucket_counts())),
         put_latency: Some(histogram::sparse(&stats.put_latency.bucket_counts())),
         keys: facts.keys,
@@ -105,18 +105,16 @@ pub fn collect_node_stats(
             .into_iter()
             .chain(dns_failure)
             .chain(node.store.reserve_problem())
-            .chain(describe_unrecorded_loss(node))
             .collect(),
         overload: stats.overload.get().unwrap_or_default(),
         certificate_expires_at_ms: certs::find_overdue_expiry(node).unwrap_or(0),
         stuck: rebalancer.prolonged_stall(),
         hot: cluster.as_ref().map(|cluster| hot::build_hot_key_report(cluster)),
-    }
-}
-
-fn describe_unrecorded_loss(node: &Node) -> Option<String> {
-    let problem = "cannot record a data loss, because its data directory is not writable";
-    node.data_loss.unrecorded_report().map(|_| problem.to_owned())
+        directory_unwritable: node.data_loss.unrecorded_report().is_some(),
+        condition_starts: Vec::new(),
+        corruption_is_old: false,
+    };
+    own_conditions::add_to_stats(node, collected)
 }
 
 /// Returns `None` in a simulation, whose messages must not depend on the real process.

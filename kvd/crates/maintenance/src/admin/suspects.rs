@@ -39,12 +39,10 @@ pub(super) fn list_suspects(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     reports.into_keys().collect()
 }
 
-/// Returns the names of the members in `up` whose status is unknown, as after this node has been
-/// restarted or paused. They may have failed, lost data or run out of disk space in the meantime.
-pub(super) fn list_stale_members(cluster: &Cluster, up: &BTreeSet<Uid>) -> Vec<String> {
-    let peers = up.iter().filter_map(|uid| cluster.peers.get(uid));
-    let stale = peers.filter(|peer| collect_evidence(cluster, peer).is_stale());
-    stale.map(|peer| cluster.name_of(peer.uid)).collect()
+/// Returns whether the status of a peer that is up is unknown, as after this node has been restarted or
+/// paused. The peer may have failed, lost data or run out of disk space in the meantime.
+pub(super) fn is_stale(cluster: &Cluster, peer: &Peer) -> bool {
+    collect_evidence(cluster, peer).is_stale()
 }
 
 fn collect_evidence(cluster: &Cluster, peer: &Peer) -> MemberEvidence {

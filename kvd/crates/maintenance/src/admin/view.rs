@@ -1,39 +1,34 @@
 //! Builds this node's view of the cluster, which kvctl and kvtop display.
 
+use super::facts;
+use super::members::list_member_views;
 use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
-use super::regions::{add_unreachable_regions, build_region_views, collect_region_health};
+use super::regions::build_region_views;
 use super::view_detail::Detail;
 use super::zones::build_zone_views;
-use super::{recovery, suspects, warnings};
 use crate::change::{ops, outages};
 use bytes::Bytes;
-use kvd_cluster::membership::levels;
-use kvd_cluster::node::liveness::state_to_wire;
-use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::{
-    keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire, sickness_to_wire,
-};
+use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire};
 use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_conditions::{BlankNode, Kind, assess, assess_blank_node};
 use kvd_core::health::availability::NodeStates;
+use kvd_core::health::margins::QuorumMargins;
 use kvd_core::health::safety::{
-    classify_partitions, count_live_copies, count_partitions_at_worst_failure,
+    Severity, classify_partitions, count_live_copies, count_partitions_at_worst_failure,
 };
-use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
 use kvd_core::health::sweep::{compute_keyspace_margins, find_failing_partitions, map_keyspaces};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::membership::liveness::State;
 use kvd_core::membership::sickness::Sickness;
 use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
 use kvd_runtime::clock;
-use proto::v1::{
-    self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeView, Ownership,
-    Verdict,
-};
+use proto::health::displayed_state;
+use proto::v1::{self, ClusterView, KeyspaceView, LayoutView, NodeState, NodeView, Ownership};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
+
 /// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
 /// greater than `events_since`.
 pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
@@ -74,17 +69,12 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let (layout, history) = (&cluster.layout, &cluster.history);
     let reference =
         layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
-    let mut nodes = build_node_views(node, cluster, &reference.table());
+    let mut nodes = list_member_views(node, cluster, detail);
+    add_placement(node, cluster, &reference.table(), &mut nodes);
     proto::sort::by(&mut nodes, |a, b| a.name.cmp(&b.name));
-    if detail == Detail::Status {
-        mark_suspects(&mut nodes, &suspects::list_suspects(node, cluster));
-    }
-    let classify = |is_included: fn(&NodeView) -> bool| {
-        let up = nodes.iter().filter(|view| view.state() == NodeState::Up && is_included(view));
-        let up = up.filter_map(|view| Uid::from_slice(&view.uid));
-        presence::classify_members(node, cluster, up.collect())
-    };
-    let present = classify(|view| !view.suspect);
+    let up = nodes.iter().filter(|view| displayed_state(view) == NodeState::Up);
+    let up = up.filter_map(|view| Uid::from_slice(&view.uid));
+    let present = presence::classify_members(node, cluster, up.collect());
     let ours = layout_to_ref(layout);
     let agreed =
         nodes.iter().filter(|n| n.state() == NodeState::Up && has_layout(cluster, n, &ours));
@@ -97,19 +87,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &serving, detail);
-    let mut members = collect_member_health(&nodes, &regions, &present, cluster.is_sparse);
-    members.stale = suspects::list_stale_members(cluster, &present.up);
-    let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
-    let verdict = warnings::add_node_warnings(
-        add_unreachable_regions(verdict, &regions),
-        node,
-        cluster,
-        &nodes,
-    );
-    let verdict = warnings::add_stalled_operation_warning(verdict, &ops);
-    // Do not suggest removing a node that is only suspect.
-    let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &classify(|_| true), &ops);
-    let verdict = recovery::add_removal_warning(verdict, node, cluster);
+    let facts = facts::collect(node, cluster, &nodes, &serving);
     let failing = match detail {
         Detail::Status => find_failing_partitions(history, &keyspaces, &serving),
         Detail::Metrics => BTreeMap::new(),
@@ -119,14 +97,13 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     } else {
         BTreeMap::new()
     };
-    ClusterView {
+    let mut view = ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
         viewpoint: cluster.name_of(node.uid),
         observed_at_ms: clock::now_ms(),
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
-        verdict: Some(recovery::add_split_warning(verdict, node, cluster)),
         live_copies: match detail {
             Detail::Status => count_live_copies(history, reference, &present.up).into(),
             Detail::Metrics => Default::default(),
@@ -139,7 +116,6 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         keyspaces: build_keyspace_views(&keyspaces, &failing, &worst_failures, cluster),
         regions,
         zones: build_zone_views(&nodes, &present),
-        keys_may_be_missing: !warnings::list_damaged_nodes(cluster, &nodes).is_empty(),
         nodes,
         next_page: String::new(),
         sparse: cluster.is_sparse,
@@ -149,13 +125,12 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         partition_bits: layout.partition_bits(),
         asked: false,
         protocol_level: node.features.active_level().0,
-    }
-}
-
-fn mark_suspects(nodes: &mut [NodeView], suspects: &BTreeSet<Uid>) {
-    for view in nodes.iter_mut().filter(|view| view.state() == NodeState::Up) {
-        view.suspect = Uid::from_slice(&view.uid).is_some_and(|uid| suspects.contains(&uid));
-    }
+        ..Default::default()
+    };
+    assess(&mut view, &facts);
+    let mut conditions = view.health.iter().flat_map(|health| &health.conditions);
+    view.keys_may_be_missing = conditions.any(|it| it.code == Kind::KeysMayBeMissing.code());
+    view
 }
 
 /// Returns the number of partitions that one more failure can affect, for each keyspace that has
@@ -219,88 +194,43 @@ pub fn build_layout_view(node: &Node, cluster: &Cluster) -> LayoutView {
         spread: layout.spread().into(),
         redis_databases: crate::change::redis::list_databases(layout),
         settings: Some(crate::change::settings_to_wire(layout)),
-        split: !super::recovery::find_split_peers(node, cluster).is_empty(),
+        split: !facts::find_split_peers(node, cluster).is_empty(),
     }
 }
 
 fn build_blank_node_view(node: &Node, events_since: u64) -> ClusterView {
-    let (headline, next) = match node.check_not_emptied() {
-        Ok(()) => ("this node does not belong to a cluster yet".into(), proto::shell::INIT.into()),
-        Err(emptied) => (emptied.what, emptied.advice),
-    };
-    ClusterView {
+    let mut view = ClusterView {
         viewpoint: node.address.clone(),
         observed_at_ms: clock::now_ms(),
-        verdict: Some(Verdict {
-            level: v1::Level::Degraded.into(),
-            headline,
-            impact: "it cannot serve client requests".into(),
-            next,
-        }),
         events: node.events.since(events_since),
         version: kvd_version(),
         ..Default::default()
-    }
+    };
+    let blank = match node.check_not_emptied() {
+        Ok(()) => BlankNode::New,
+        Err(emptied) => BlankNode::Emptied { summary: emptied.what, command: emptied.advice },
+    };
+    assess_blank_node(&mut view, blank);
+    view
 }
 
-fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<NodeView> {
+/// Adds each member's share of the data, and the state of its re-replication. `nodes` must be in slot
+/// order.
+fn add_placement(node: &Node, cluster: &Cluster, table: &TableKey, nodes: &mut [NodeView]) {
     let layout = &cluster.layout;
     let (copies, fair) = (layout.copies_by_slot(table), layout.fair_shares(table));
     let all = f64::from(layout.partitions()) * f64::from(table.n);
-    let is_named = cluster.history.layouts().iter().any(|layout| layout.uses_regions());
     let countdowns = outages::list_countdowns(node, cluster);
     let ownership = compute_ownership(layout);
-    // A leaving node holds no copies in the newest layout.
-    let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
-    let base_view = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
-    list_members_and_leaving_nodes(cluster)
-        .iter()
-        .zip(base_view)
-        .map(|(member, (copies, fair))| {
-            let base_view = NodeView {
-                name: member.name.clone(),
-                uid: member.uid.to_bytes().to_vec().into(),
-                address: cluster.history.address_of(member).into(),
-                outage: outages::describe_outage(
-                    node,
-                    cluster,
-                    member.uid,
-                    countdowns.get(&member.uid),
-                ),
-                region: if is_named {
-                    layout.region_name(&member.region).into()
-                } else {
-                    String::new()
-                },
-                zone: member.zone.clone(),
-                weight: member.weight,
-                share_ratio: f64::from(copies) / all,
-                fair_ratio: fair / all,
-                ownership: Some(
-                    layout
-                        .slot(member.uid)
-                        .map(|slot| ownership[usize::from(slot)])
-                        .unwrap_or_default(),
-                ),
-                copies,
-                ..Default::default()
-            };
-            let view = match cluster.peers.get(&member.uid) {
-                None => build_local_node_view(node, cluster, base_view),
-                Some(peer) => build_peer_view(node, cluster, peer, base_view),
-            };
-            let draining = view.stats.as_ref().map_or(view.draining, |stats| stats.draining);
-            let membership = classify_membership(cluster, member.uid).into();
-            // An unreachable node's last report is outdated, unless it explains a brief outage.
-            let sickness = presence::get_sickness(node, cluster, member.uid).filter(|sickness| {
-                cluster.peers.get(&member.uid).is_none_or(|peer| {
-                    let is_brief = !peer.vitals.snapshot().link.is_down();
-                    peer.is_reachable() || (is_brief && *sickness <= Sickness::Process)
-                })
-            });
-            NodeView { membership, draining, sickness: sickness_to_wire(sickness).into(), ..view }
-        })
-        .collect()
+    for (slot, view) in nodes.iter_mut().enumerate() {
+        // A leaving node has no slot, because it holds no copies in the newest layout.
+        view.copies = copies.get(slot).copied().unwrap_or(0);
+        view.share_ratio = f64::from(view.copies) / all;
+        view.fair_ratio = fair.get(slot).map_or(0.0, |it| it.num as f64 / it.den as f64) / all;
+        view.ownership = Some(ownership.get(slot).copied().unwrap_or_default());
+        view.outage = Uid::from_slice(&view.uid)
+            .and_then(|uid| outages::describe_outage(node, cluster, uid, countdowns.get(&uid)));
+    }
 }
 
 /// Returns each member's copies in all keyspaces, in member list order.
@@ -322,126 +252,6 @@ fn compute_ownership(layout: &Layout) -> Vec<Ownership> {
         }
     }
     members
-}
-
-/// Returns the members of the newest layout, followed by the nodes that are still leaving the
-/// cluster.
-fn list_members_and_leaving_nodes(cluster: &Cluster) -> Vec<Member> {
-    let layout = &cluster.layout;
-    let leaving = cluster.history.members().into_iter();
-    let leaving = leaving.filter(|member| layout.member(member.uid).is_none());
-    layout.members().iter().cloned().chain(leaving).collect()
-}
-
-fn classify_membership(cluster: &Cluster, uid: Uid) -> Membership {
-    let is_in = |layout: &Layout| layout.member(uid).is_some();
-    match () {
-        () if !is_in(&cluster.layout) => Membership::Leaving,
-        () if cluster.history.layouts().iter().all(|layout| is_in(layout)) => Membership::Member,
-        () => Membership::Joining,
-    }
-}
-
-fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) -> NodeView {
-    NodeView {
-        state: NodeState::Up.into(),
-        since_ms: node.process.started_at_ms,
-        layout: Some(layout_to_ref(&cluster.layout)),
-        stats: Some(node.status.collect()),
-        stats_at_ms: clock::now_ms(),
-        version: kvd_version(),
-        protocol_level: node.features.supported.0,
-        commit: proto::build::commit().into(),
-        ..base_view
-    }
-}
-
-fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeView) -> NodeView {
-    let health = peer.health();
-    let opinion = node.liveness.get(peer.uid);
-    let state = opinion.state.suspect_as_up();
-    // Nothing refreshes the result of an old poll, so its warnings would otherwise never clear.
-    let is_outdated = cluster.is_sparse && state == State::Up && peer.stats().is_none();
-    let (beat, stats_at_ms) = health.detailed_beat().filter(|_| !is_outdated).cloned().unzip();
-    let why = match (state, opinion.linked) {
-        (State::Up, true) => String::new(),
-        (State::Up, false) => {
-            format!("{} has no connection to it: {}", node.name(), health.unavailable_reason)
-        }
-        _ if peer.vitals.is_hung() => peer.unavailable_reason(),
-        _ => health.unavailable_reason,
-    };
-    let beat = beat.unwrap_or_default();
-    // Except during an upgrade, only the announcements of neighbors are kept up to date.
-    let is_current = cluster.neighbors.contains(&peer.uid) || levels::is_negotiating(node);
-    let (protocol_level, version, commit) = match node.features.announcement(cluster, peer.uid) {
-        _ if !is_current => (beat.protocol_level, beat.version, beat.commit),
-        Some(announced) => (announced.level.0, announced.version, announced.commit),
-        None => (0, beat.version, beat.commit),
-    };
-    NodeView {
-        state: state_to_wire(state).into(),
-        since_ms: opinion.since_ms,
-        why,
-        layout: health.layout.filter(|_| !is_outdated),
-        draining: peer.is_draining(),
-        stats: beat.stats,
-        stats_at_ms: stats_at_ms.unwrap_or(0),
-        latency_us: match peer.latency_us() {
-            0 => peer.round_trip().as_micros() as u64,
-            of_requests => of_requests,
-        },
-        version,
-        protocol_level,
-        commit,
-        ..base_view
-    }
-}
-
-/// Groups the members by health condition, such as down, drained or out of disk space. The result
-/// is the input to the health summary.
-fn collect_member_health(
-    nodes: &[NodeView],
-    regions: &[proto::v1::RegionView],
-    present: &NodeStates,
-    is_sparse: bool,
-) -> MemberHealth {
-    let names_where = |predicate: &dyn Fn(&NodeView, Uid) -> bool| {
-        let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
-        let up = up.filter(|(node, uid)| predicate(node, *uid) && present.up.contains(uid));
-        up.map(|(node, _)| node.name.clone()).collect()
-    };
-    MemberHealth {
-        regions: collect_region_health(regions),
-        count: nodes.len(),
-        missing: nodes
-            .iter()
-            .filter(|n| n.state() != NodeState::Up)
-            .map(|n| to_missing_member(n, is_sparse))
-            .collect(),
-        suspect: nodes.iter().filter(|node| node.suspect).map(|node| node.name.clone()).collect(),
-        stale: Vec::new(),
-        lost_data: names_where(&|_, uid| !present.read_eligible.contains(&uid)),
-        full: names_where(&|_, uid| present.full.contains(&uid)),
-        drained: names_where(&|node, uid| {
-            present.drained.contains(&uid) && !is_stopping_or_leaving(node)
-        }),
-    }
-}
-
-/// Returns whether a node is stopping or leaving the cluster. Such a node rejects requests like a
-/// drained node, but the operator should not be advised to undrain it.
-fn is_stopping_or_leaving(node: &NodeView) -> bool {
-    let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
-    is_stopping || node.membership() == Membership::Leaving
-}
-
-fn to_missing_member(view: &NodeView, is_sparse: bool) -> MissingMember {
-    MissingMember {
-        name: view.name.clone(),
-        for_ms: clock::now_ms().saturating_sub(view.since_ms),
-        was_seen: view.state() == NodeState::Down && (is_sparse || view.stats.is_some()),
-    }
 }
 
 /// Maximum total size of the keyspaces' bitmaps, which keeps a view below the gRPC message limit.
@@ -504,13 +314,4 @@ fn encode_levels(severities: &[Severity]) -> Bytes {
         return Default::default();
     }
     severities.iter().map(|severity| severity_to_wire(*severity) as u8).collect()
-}
-
-fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
-    Verdict {
-        level: severity_to_wire(verdict.severity).into(),
-        headline: verdict.headline,
-        impact: verdict.impact,
-        next: verdict.next,
-    }
 }

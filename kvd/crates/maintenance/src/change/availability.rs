@@ -3,11 +3,11 @@
 use super::resolved::ResolvedChanges;
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::summary::format_names;
 use kvd_core::health::sweep::compute_keyspace_margins;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Keyspace, Layout, Mode};
+use proto::prose::format_names;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns warnings if the change that produces `child` cannot be applied yet, cannot complete, or

@@ -13,10 +13,10 @@ use kvd_cluster::node::{Cluster, presence};
 use kvd_core::health::forecast::{find_unconfirmed_keyspaces, forecast_live_copies};
 use kvd_core::health::plan_risk::{PlanRisks, ProposedChange};
 use kvd_core::health::safety::min_live_copies;
-use kvd_core::health::summary::format_names;
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::Layout;
 use kvd_net::errors::Failure;
+use proto::prose::format_names;
 use proto::v1::{self, Plan, PlanNode};
 use std::collections::{BTreeMap, BTreeSet};
 

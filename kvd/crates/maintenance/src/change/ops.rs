@@ -8,7 +8,6 @@ use crate::rebalance::{ATTENTION_AFTER, Rebalancer, planned_sizes};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node, presence};
-use kvd_core::health::summary::format_names;
 use kvd_core::id::LayoutId;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::{History, TransitionProgress};
@@ -17,6 +16,8 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use prost::Message;
+use proto::op::STEP_DECIDE;
+use proto::prose::format_names;
 use proto::v1::{
     LayoutRef, Level, NodeMoves, Note, Op, OpState, OpSummary, OpsAction, OpsReply, OpsRequest,
     Stuck,
@@ -33,8 +34,7 @@ fn note_from_layout(layout: &Layout) -> Option<Note> {
     (!layout.note().is_empty()).then(|| decode_operation_note(layout.note()))
 }
 
-/// The steps at which a provisional change can stall.
-pub(crate) const STEP_DECIDE: &str = "decide";
+/// A step at which a provisional change can stall.
 pub(super) const STEP_CONFIRM: &str = "confirm";
 
 /// Decodes the operation metadata stored in a layout.

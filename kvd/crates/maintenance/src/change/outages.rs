@@ -3,10 +3,10 @@
 
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::rereplication::{self, Guard, Observation, RegionOutage};
-use kvd_core::health::summary::format_duration;
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_runtime::clock;
+use proto::prose::format_duration;
 use proto::v1::Outage;
 use std::collections::BTreeMap;
 

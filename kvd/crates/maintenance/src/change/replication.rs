@@ -5,9 +5,9 @@ use kvd_core::health::forecast::{
     LiveCopies, compute_nominal_availability, find_outgrown_keyspaces,
 };
 use kvd_core::health::safety::QuorumAvailability;
-use kvd_core::health::summary::format_names;
 use kvd_core::id::KeyspaceId;
 use kvd_core::placement::layout::{DEFAULT_N, Keyspace, Layout, NOrigin, RegionId};
+use proto::prose::format_names;
 use proto::v1::{PlanKeyspace, QuorumMeaning};
 use std::collections::BTreeMap;
 

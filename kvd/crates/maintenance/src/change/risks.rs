@@ -5,10 +5,10 @@ use kvd_cluster::node::Cluster;
 use kvd_core::health::lag::{DataGap, Evidence};
 use kvd_core::health::plan_risk::PlanRisks;
 use kvd_core::health::safety::DataLoss;
-use kvd_core::health::summary::{format_duration, format_names};
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Keyspace, RegionId};
 use kvd_runtime::clock;
+use proto::prose::{format_duration, format_names};
 use proto::v1::PlanLoss;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,10 @@
 //! Chooses the zones of joining nodes, and checks how a plan spreads the replicas over zones.
 
 use super::resolved::{ResolvedChanges, change_to_wire};
-use kvd_core::health::summary::format_names;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, Member, RegionId, TableKey};
 use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
+use proto::prose::format_names;
 use proto::v1::{self, change};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -237,7 +237,7 @@ impl MemoryLease {
     fn reject(&self, reason: &str) -> Failure {
         let rejection = errors::node_overloaded(reason);
         if let Some(stats) = &self.failure_stats {
-            stats.count_failure(&rejection);
+            stats.count_early_rejection(&rejection);
         }
         rejection
     }
@@ -331,7 +331,7 @@ where
         if let Some(client) = client
             && let Err(rejection) = self.admission.check_capacity(session.expected_flow())
         {
-            self.stats.count_failure(&rejection);
+            self.stats.count_early_rejection(&rejection);
             self.stats.refused.increment();
             if rejection.code() == proto::v1::ErrorCode::Overloaded {
                 let credentials = Credentials {
