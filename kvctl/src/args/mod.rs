@@ -218,7 +218,7 @@ pub(crate) enum Command {
     Hot(HotArgs),
     /// Show the clients and keys that cause the load
     Clients(ClientsArgs),
-    /// Check cluster health conditions (exit code 11 if any fail)
+    /// Check the cluster against health rules (exit code 11 if any fails)
     Check(CheckArgs),
     /// Review the cluster for production use, and suggest fixes
     Doctor(DoctorArgs),

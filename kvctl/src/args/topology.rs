@@ -490,7 +490,7 @@ pub(crate) struct CheckArgs {
     /// Comma-separated health rules that the cluster must satisfy
     #[arg(long, value_name = "RULE,…", value_delimiter = ',', default_value = "healthy", value_parser = parse_rule)]
     pub require: Vec<Rule>,
-    /// Comma-separated conditions that the rule `healthy` accepts; see `kvctl help conditions`
+    /// Comma-separated condition codes that the `healthy` rule ignores; see `kvctl help conditions`
     #[arg(long, value_name = "CODE,…", value_delimiter = ',', value_parser = parse_ignored_condition)]
     pub ignore: Vec<Kind>,
     /// Repeat the check until the cluster satisfies all rules or --timeout expires

@@ -44,7 +44,9 @@ fn format_conditions(stdout: StreamProperties) -> String {
 fn explain_condition(definition: &Definition) -> String {
     let Definition { code, level, stop_effect, alert, meaning, remedy, page, .. } = *definition;
     let stopping = match stop_effect {
-        StopEffect::Unspecified => "The condition does not affect which nodes are safe to stop.",
+        StopEffect::Unspecified => {
+            "No effect of its own. To check a node, run `kvctl check --require safe-to-stop:NODE`."
+        }
         StopEffect::WeakensQuorums => {
             "Some quorums cannot rely on the affected nodes, so other nodes may not be safe to stop."
         }

@@ -1,4 +1,4 @@
-//! The input to the conditions that a cluster view does not contain.
+//! The inputs that the conditions need but a cluster view lacks.
 
 use crate::kinds::KindSet;
 use std::collections::BTreeMap;

@@ -104,7 +104,8 @@ macro_rules! declare_kinds {
 declare_kinds! {
     // These problems make the connected node's view of the other nodes unreliable.
     ClusterSplit("CLUSTER_SPLIT", CRITICAL, NODE, NO_EFFECT, Alert::Critical) {
-        meaning: "The nodes are on the other side of a split, and store different data.",
+        meaning: "The cluster has split. The listed nodes are on the other side from the connected \
+                  node, and store different data.",
         remedy: "Back up one side, remove its nodes as dead, and restore the backup.",
         page: "operations/failures.md#the-cluster-has-split",
     }
@@ -125,24 +126,25 @@ declare_kinds! {
         page: "operations/create-cluster.md",
     }
     DirectoryUnwritable("DIRECTORY_UNWRITABLE", DEGRADED, NODE, KEEP_RUNNING, Alert::Critical) {
-        meaning: "The node has lost data, and cannot record the loss in its data directory. Until it \
-                  does, it rejects client requests, and cannot tell whether its peers are up.",
+        meaning: "The node has lost data, and cannot record the loss in its data directory. Until \
+                  it does, it rejects client requests, and cannot tell whether its peers are up.",
         remedy: "Make the directory writable, and free disk space if necessary. Do not restart the \
                  node, because it would forget the loss.",
         page: "operations/failures.md#a-node-has-lost-data",
     }
 
-    // These conditions wait for other nodes. Their remedies end the wait.
+    // These conditions are caused by other nodes, so their remedies apply to those nodes.
     QuorumUnavailable("QUORUM_UNAVAILABLE", CRITICAL, KEYSPACE, NO_EFFECT, Alert::Critical) {
         meaning: "Reads or writes fail, because some partitions have too few available replicas.",
-        remedy: "Start, reconnect or undrain the unavailable nodes, or free their disk space. Remove \
-                 a node as dead only if it is permanently lost.",
+        remedy: "Start, reconnect or undrain the unavailable nodes, or free their disk space. \
+                 Remove a node as dead only if it is permanently lost.",
         page: "operations/failures.md#a-node-is-down",
     }
     NoMajority("NO_MAJORITY", DEGRADED, CLUSTER, NO_EFFECT, Alert::Lasting) {
-        meaning: "The connected node cannot reach a majority of the nodes, so cluster changes fail.",
-        remedy: "Start or reconnect the nodes that are down, or remove them if they are permanently \
-                 lost.",
+        meaning: "The connected node cannot reach a majority of the nodes, so cluster changes \
+                  fail.",
+        remedy: "Start or reconnect the nodes that are down, or remove them if they are \
+                 permanently lost.",
         page: "operations/failures.md#a-majority-of-nodes-is-permanently-lost",
     }
     RecoveryBlocked("RECOVERY_BLOCKED", DEGRADED, NODE, NO_EFFECT, Alert::Lasting) {
@@ -175,8 +177,8 @@ declare_kinds! {
         page: "operations/regions.md#remove-a-region",
     }
     NodeDown("NODE_DOWN", DEGRADED, NODE, COUNTS_AS_STOPPED, Alert::Rule("KvdNodeUnreachable")) {
-        meaning: "No member can reach the node. `not seen` means that the node has not responded \
-                  since the connected node started.",
+        meaning: "The failure detector has marked the node as down. `not seen` means that the node \
+                  has not responded since the connected node started.",
         remedy: "Start the node, and check that it runs at its registered address.",
         page: "operations/failures.md#a-node-is-down",
     }
@@ -196,19 +198,20 @@ declare_kinds! {
         page: "operations/disk-space.md#free-up-space",
     }
     NodeRecovering("NODE_RECOVERING", DEGRADED, NODE, WEAKENS_QUORUMS, Alert::Rule("KvdLostData")) {
-        meaning: "The node has lost data, and does not count toward read quorums until it is in sync.",
+        meaning: "The node has lost data, and does not count toward read quorums until it is in \
+                  sync.",
         remedy: "Recovery is automatic. Follow it with `kvctl repair status`.",
         page: "operations/failures.md#a-node-has-lost-data",
     }
     NodeScreening("NODE_SCREENING", DEGRADED, NODE, WEAKENS_QUORUMS, Alert::Rule("KvdNodeNotReady")) {
-        meaning: "After a data loss, the node rejects client requests while it checks its records \
-                  for deleted values.",
+        meaning: "After a data loss, the node rejects client requests while it checks whether any \
+                  of its records have since been deleted.",
         remedy: "Make sure that an intact replica of each partition is running.",
         page: "operations/snapshots.md#restore-a-node",
     }
     DataFileDeleted("DATA_FILE_DELETED", DEGRADED, NODE, KEEP_RUNNING, Alert::Critical) {
-        meaning: "One of the node's open data files has been deleted. Its data is lost when the node \
-                  stops.",
+        meaning: "One of the node's open data files has been deleted. Its data is lost when the \
+                  node stops.",
         remedy: "Replace the node while it is running.",
         page: "operations/corruption.md",
     }
@@ -224,8 +227,8 @@ declare_kinds! {
         page: "operations/lost-keys.md",
     }
     KeysMayBeMissing("KEYS_MAY_BE_MISSING", CRITICAL, NODE, NO_EFFECT, Alert::Critical) {
-        meaning: "The node has lost data that no other replica is known to have. Unknown keys may be \
-                  absent or stale.",
+        meaning: "The node has lost data that no other replica is known to have. Some keys may be \
+                  absent or stale, and the node cannot determine which.",
         remedy: "Restore a backup, and then run `kvctl nodes acknowledge-loss NODE`.",
         page: "operations/corruption.md#keys-may-be-missing",
     }
@@ -256,19 +259,20 @@ declare_kinds! {
         page: "operations/keyspaces.md#set-limits",
     }
     HotKey("HOT_KEY", DEGRADED, NODE, NO_EFFECT, Alert::Lasting) {
-        meaning: "One key or key group accounts for most requests on a busy node. Adding nodes does \
-                  not help.",
+        meaning: "One key or key group accounts for most requests on a busy node. Adding nodes \
+                  does not help.",
         remedy: "Find it with `kvctl hot`. Split it, or cache it in the application.",
         page: "guides/key-groups.md#size-your-groups",
     }
     NodeStateUnknown("NODE_STATE_UNKNOWN", UNKNOWN, NODE, COUNTS_AS_STOPPED, Alert::None) {
-        meaning: "The connected node has no recent report from the node, usually because one of them \
-                  has just started or was paused.",
+        meaning: "The connected node has no recent report from the affected node, usually because \
+                  one of the two has just started or was paused.",
         remedy: "If this lasts more than a few seconds, connect to another node.",
         page: "operations/failures.md#some-nodes-cannot-reach-each-other",
     }
     FallbacksInUse("FALLBACKS_IN_USE", DEGRADED, KEYSPACE, NO_EFFECT, Alert::None) {
-        meaning: "Fallbacks serve some partitions, so reads may be stale and listings may miss keys.",
+        meaning: "Fallbacks serve some partitions, so reads may be stale and listings may miss \
+                  keys.",
         remedy: "Start the nodes that are down.",
         page: "operations/failures.md#impact",
     }
@@ -286,7 +290,7 @@ declare_kinds! {
     }
     RereplicationBlocked("REREPLICATION_BLOCKED", NOTICE, NODE, NO_EFFECT, Alert::Lasting) {
         meaning: "Automatic re-replication is due, but a guard prevents it.",
-        remedy: "Remove the obstacle that the status names.",
+        remedy: "Resolve the cause that `kvctl status` reports.",
         page: "operations/rereplication.md#guards",
     }
     NodeOut("NODE_OUT", NOTICE, NODE, NO_EFFECT, Alert::Lasting) {
@@ -300,8 +304,8 @@ declare_kinds! {
         page: "operations/rereplication.md#planned-maintenance",
     }
     RereplicationPending("REREPLICATION_PENDING", NOTICE, NODE, NO_EFFECT, Alert::None) {
-        meaning: "Partitions will move from or to the node automatically.",
-        remedy: "None is required.",
+        meaning: "Partitions will automatically move to or from the node.",
+        remedy: "No action is required.",
         page: "operations/rereplication.md",
     }
     RereplicationOff("REREPLICATION_OFF", NOTICE, NODE, NO_EFFECT, Alert::None) {
@@ -317,18 +321,19 @@ declare_kinds! {
     }
     RestartReserved("RESTART_RESERVED", NOTICE, CLUSTER, NO_EFFECT, Alert::None) {
         meaning: "A rolling restart is in progress, or has just been interrupted.",
-        remedy: "Wait for it, or repeat its command with `--resume`.",
+        remedy: "Wait for the restart to finish. If it was interrupted, run it again with \
+                 `--resume`.",
         page: "operations/rolling-restart.md#concurrent-restarts",
     }
     CertificateExpiring("CERTIFICATE_EXPIRING", NOTICE, NODE, NO_EFFECT, Alert::Rule("KvdCertificateEnds")) {
-        meaning: "The node's certificate chain expires within 14 days, and is in the last quarter of \
-                  its lifetime.",
+        meaning: "The node's certificate chain expires within 14 days, and is in the last quarter \
+                  of its lifetime.",
         remedy: "Renew the certificate.",
         page: "operations/tls.md#renew-certificates",
     }
     ResourceShortage("RESOURCE_SHORTAGE", NOTICE, NODE, NO_EFFECT, Alert::Lasting) {
-        meaning: "The node has recently reached a connection limit, cannot resolve a peer's name, or \
-                  has no working disk reserve.",
+        meaning: "The node has recently reached a connection limit, cannot resolve a peer's name, \
+                  or has no working disk reserve.",
         remedy: "Run `kvctl doctor` for the details.",
         page: "reference/kvctl/monitoring.md#doctor",
     }
@@ -344,8 +349,8 @@ declare_kinds! {
         page: "operations/snapshots.md#review-quarantined-values",
     }
     CorruptionFound("CORRUPTION_FOUND", NOTICE, NODE, NO_EFFECT, Alert::Warning) {
-        meaning: "The node has found corrupt records or files within the last hour. It repairs them \
-                  automatically.",
+        meaning: "The node has found corrupt records or files within the last hour. It repairs \
+                  them automatically.",
         remedy: "Check `kvctl scrub status` and the disk.",
         page: "operations/corruption.md",
     }

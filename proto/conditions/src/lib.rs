@@ -8,11 +8,11 @@
 //! |---|---|
 //! | `kinds` | The table of condition kinds, in the order of their remedies |
 //! | `names` | The names of a condition's properties in output |
-//! | `facts` | The input that a cluster view does not contain |
+//! | `facts` | The inputs that a cluster view lacks |
 //! | `nodes` | The kinds that apply to each node |
 //! | `evidence` | The subjects and the start time of each kind |
 //! | `text` | The description of a condition |
-//! | `availability` | The description of failing and endangered partitions |
+//! | `availability` | The description of partitions that are failing or have no spare replica |
 //! | `remedy` | The remedy for a condition |
 //! | `report` | The list of conditions, the level and the summary |
 //! | `older` | Views that have no conditions |

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The downtime after which automatic re-replication is suggested.
 const LONG_OUTAGE_MS: u64 = 30 * 60_000;
 
-/// The time before an automatic change is due from which its guard is reported. A guard always
+/// A guard is reported only if the automatic change is due within this time. A guard always
 /// applies in a three-node cluster, and matters only if the outage lasts.
 const GUARD_NOTICE_MS: u64 = 15 * 60_000;
 
-/// The downtime up to which a node stays in its crash loop. Kubernetes delays a restart by up to five
-/// minutes.
+/// The maximum downtime during which a node is still reported as being in a crash loop. Kubernetes
+/// delays a restart by up to five minutes.
 const RESTART_DELAY_MAX_MS: u64 = 10 * 60_000;
 
 /// Returns the kinds that a node's own statistics show.

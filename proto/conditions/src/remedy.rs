@@ -1,7 +1,7 @@
 //! Chooses the remedy for a condition.
 //!
 //! A node cannot know whether an outage is permanent. Advice to remove nodes therefore names the
-//! alternative, only previews a plan, and requires that the connected node can judge its peers.
+//! alternative, only previews a plan, and is given only if the connected node's view is reliable.
 
 use crate::evidence::Evidence;
 use crate::kinds::Kind;
@@ -66,7 +66,7 @@ pub(crate) fn choose(kind: Kind, subjects: &[String], evidence: &Evidence<'_>) -
         | Kind::DiskFilling => inspect(&format!("kvctl nodes show {first}")),
         Kind::NodeDrained if evidence.applies_to_any_node(Kind::RestartReserved) => {
             let text =
-                "wait for the restart, or if its command was interrupted, repeat it with --resume";
+                "wait for the rolling restart; if it was interrupted, run it again with --resume";
             make_remedy(Wait, text, "")
         }
         Kind::NodeDrained => {
@@ -108,8 +108,9 @@ pub(crate) fn choose(kind: Kind, subjects: &[String], evidence: &Evidence<'_>) -
         }
         Kind::CorruptionFound => make_remedy(Inspect, "check the disk", "kvctl scrub status"),
         Kind::ValuesQuarantined => {
-            let text =
-                format!("review the files in DATA_DIR/quarantine on {first}, and delete them");
+            let text = format!(
+                "review the files in DATA_DIR/quarantine on {first}, and load any values that you need"
+            );
             make_remedy(Inspect, &text, "")
         }
         Kind::RedisTransactionsSlow => {
@@ -142,8 +143,8 @@ fn abandon_side(evidence: &Evidence<'_>) -> Option<Remedy> {
     Some(Remedy { targets, ..make_remedy(RemedyAction::AbandonSide, &text, &command) })
 }
 
-/// Returns whether the nodes that appear to be down cannot be explained by the connected node's own
-/// problems, or by its having just started.
+/// Returns whether the connected node's view of its peers is reliable: it knows their states, and is
+/// not impaired itself.
 fn can_judge_peers(evidence: &Evidence<'_>) -> bool {
     let is_impaired = |node: &NodeView| {
         matches!(node.sickness(), Sickness::Network | Sickness::Process)
@@ -160,7 +161,10 @@ fn remove_dead_nodes(evidence: &Evidence<'_>) -> Option<Remedy> {
         return None;
     }
     let names = evidence.names(Kind::NodeDown);
-    let text = format!("start or reconnect {}, or if permanently lost", list(&names));
+    let text = format!(
+        "start or reconnect {}; if the loss is permanent, preview the removal",
+        list(&names)
+    );
     if names.len() <= NODES_LISTED_MAX {
         let command = format!("kvctl nodes remove {} --dead --dry-run", names.join(" "));
         return Some(Remedy {
@@ -182,7 +186,7 @@ fn remove_full_nodes(evidence: &Evidence<'_>) -> Option<Remedy> {
         evidence.nodes(Kind::DiskFull).filter(|node| node.membership() != Membership::Leaving);
     let targets = Vec::from_iter(full.take(NODES_LISTED_MAX).map(|node| node.name.clone()));
     let alternative = if evidence.facts.needs_full_nodes {
-        "add nodes; as a last resort, reduce the replication factor"
+        "add nodes; as a last resort, preview a removal that reduces the replication factor"
     } else {
         "move the data to other nodes"
     };
@@ -201,7 +205,7 @@ fn stop_node_that_cannot_leave(evidence: &Evidence<'_>) -> Option<Remedy> {
                 && kinds.contains(Kind::DiskFull)
                 && kinds.contains(Kind::NodeRecovering)
         })?;
-    let text = format!("free disk space on {name}, or stop {name}, then run");
+    let text = format!("free disk space on {name}, or else stop it and preview its removal");
     let command = format!("kvctl nodes remove {name} --dead --dry-run");
     let remedy = make_remedy(RemedyAction::StopAndRemoveDead, &text, &command);
     Some(Remedy { targets: vec![name.clone()], ..remedy })

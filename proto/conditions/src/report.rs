@@ -35,7 +35,8 @@ pub fn assess_blank_node(view: &mut ClusterView, node: BlankNode) {
             make_remedy(RemedyAction::Reconfigure, "", proto::shell::INIT),
         ),
         BlankNode::Emptied { summary, command } => {
-            let text = "start the member with its original volume, or if that is permanently lost";
+            let text =
+                "start the member with its original volume; if the volume is lost, replace it";
             (Kind::NodeEmpty, summary, make_remedy(RemedyAction::ReplaceDead, text, &command))
         }
     };
@@ -105,7 +106,7 @@ fn describe_requests(
     conditions: &[Condition],
 ) -> Vec<(String, bool)> {
     if facts.is_availability_unknown {
-        return vec![("whether requests succeed is unknown".into(), false)];
+        return vec![("availability unknown".into(), false)];
     }
     let describe = |noun: &str, failing: fn(&KeyspaceView) -> u32, kind: Kind| {
         let has_failures = view.keyspaces.iter().any(|keyspace| failing(keyspace) > 0)

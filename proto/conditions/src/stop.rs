@@ -27,7 +27,7 @@ pub fn restrict_each_stop<'a>(
 }
 
 struct Restrictions<'a> {
-    /// The kind that keeps each listed node running, if any. A node that is not up has none.
+    /// The kind that prevents each listed node from being stopped, if any. A node that is not up has none.
     own: BTreeMap<&'a str, Option<Kind>>,
     /// The nodes that are up, but in a crash loop.
     looping: Vec<&'a str>,

@@ -179,10 +179,10 @@ fn describe_impact(kind: Kind, subjects: &[String], evidence: &Evidence<'_>) -> 
         Kind::DataFileDeleted => "the data in that file is lost when the node stops".into(),
         Kind::KeysLost => "reads of the lost keys fail".into(),
         Kind::KeysMayBeMissing => {
-            "keys of which no replica kept an intact copy are absent or stale".into()
+            "keys with no intact copy on any replica are absent or stale".into()
         }
         Kind::KeyspaceFull => format!("puts to {} fail", list(subjects)),
-        Kind::FallbacksInUse => "reads may be stale and scans may miss keys".into(),
+        Kind::FallbacksInUse => "reads may be stale and listings may miss keys".into(),
         Kind::CollectionBlocked => describe_backlog(&evidence.view.nodes),
         _ => String::new(),
     }

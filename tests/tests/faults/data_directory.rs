@@ -354,7 +354,7 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
     }
     assert_eq!(run(kvctl(&cluster, 0, &["get", "new"])).status.code(), Some(3));
     let status = to_string_lossy(&run(cluster.kvctl_via(0, &["status"])).stdout);
-    assert!(status.contains("as a last resort, reduce the replication factor"), "{status}");
+    assert!(status.contains("a removal that reduces the replication factor"), "{status}");
 
     fill(&mut cluster, 0);
     for (index, lock) in locks.iter().enumerate() {

@@ -151,8 +151,8 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
 
 /// Adds a column with the codes of each node's conditions.
 pub(super) fn append_conditions(table: &mut Table, nodes: &[NodeView]) {
-    let codes = nodes.iter().map(|node| node.conditions.join(",")).collect();
-    table.append_column_unless_empty("CONDITIONS", codes);
+    let codes = nodes.iter().map(|node| node.conditions.join(",").into()).collect();
+    table.insert_column("", "CONDITIONS".into(), codes);
 }
 
 /// Formats a node's state as a table cell. The cell also notes whether the node is syncing,

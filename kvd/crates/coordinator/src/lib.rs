@@ -24,8 +24,8 @@ use kvd_runtime::clock;
 use proto::v1::{self, ReplicaAnswer, replica_answer};
 use tokio::time::Instant;
 
-/// Marks each replica that has not responded since `sent_at` as timed out. Does nothing before
-/// `deadline`.
+/// Marks each replica that has not responded to the request sent at `sent_at` as timed out. Does
+/// nothing before `deadline`.
 fn mark_timed_out(replicas: &mut [ReplicaAnswer], sent_at: Instant, deadline: Instant) {
     if clock::now() < deadline {
         return; // other replicas' failures ended the request before the deadline

@@ -254,11 +254,11 @@ impl MetricsCollector {
         let node = &self.0.node;
         let view = build_local_view(node);
         conditions::encode(writer, &view)?;
-        let Ok(cluster) = node.cluster() else { return Ok(()) };
         let level = view.verdict.as_ref().map_or(Level::Unspecified, |verdict| verdict.level());
         let help =
             "Cluster health as seen by this node: 0 unknown, 1 healthy, 2 degraded, 3 critical";
         writer.write_gauge("kvd_cluster_level", help, f64::from(level as i32))?;
+        let Ok(cluster) = node.cluster() else { return Ok(()) };
         let depth = view.layout.as_ref().map_or(0, |layout| layout.depth);
         writer.write_gauge(
             "kvd_ring_version",

@@ -131,7 +131,8 @@ fn failed_join_stops_advancing_and_is_not_listed_as_done() {
     );
     assert_eq!(
         simulation.view(0).verdict.unwrap().next,
-        "start or reconnect n4, or if permanently lost: kvctl nodes remove n4 --dead --dry-run"
+        "start or reconnect n4; if the loss is permanent, preview the removal: \
+         kvctl nodes remove n4 --dead --dry-run"
     );
     let next = simulation.apply_via(0, second, &[]).unwrap();
     assert!(next.bytes_done < alive.bytes_done / 4, "{next:?}");

@@ -194,7 +194,7 @@ fn status_explains_how_to_complete_the_removal_of_a_full_node_that_cannot_recove
     let verdict = simulation.view(1).verdict.unwrap();
     assert!(verdict.headline.contains("is stalled"), "{verdict:?}");
     assert!(
-        verdict.next.contains("stop n1, then run: kvctl nodes remove n1 --dead"),
+        verdict.next.contains("stop it and preview its removal: kvctl nodes remove n1 --dead"),
         "{verdict:?}"
     );
 

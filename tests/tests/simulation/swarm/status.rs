@@ -7,7 +7,9 @@ use super::world::{World, sleep_ms};
 use crate::simulation::{index_of_name, name_of};
 use kvd::simulation::Cluster;
 use kvd_core::placement::layout::Mode;
-use proto::v1::{ClusterView, GetClusterRequest, GetSafetyRequest, Level, OpState, OpsRequest};
+use proto::v1::{
+    ClusterView, GetClusterRequest, GetSafetyRequest, Level, NodeView, OpState, OpsRequest,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::Rng;
@@ -70,12 +72,13 @@ impl Poll {
         Some(())
     }
 
-    /// `OK` means that every member is running, reachable and complete.
+    /// A member that is not running, reachable and complete is unhealthy, and so is the cluster. An
+    /// isolated node attributes its isolation to its peers.
     fn check_health(&self, view: &ClusterView) {
-        if view.verdict.as_ref().is_none_or(|verdict| verdict.level() != Level::Ok) {
-            return;
-        }
-        for node in &view.nodes {
+        let is_ok = view.verdict.as_ref().is_some_and(|verdict| verdict.level() == Level::Ok);
+        let is_shown_healthy =
+            |node: &&NodeView| is_ok || (node.level() == Level::Ok && node.name != view.viewpoint);
+        for node in view.nodes.iter().filter(is_shown_healthy) {
             let state = self.world.state().nodes[index_of_name(&node.name).unwrap()].clone();
             // The state is sampled, and a recovery can have completed since the last sample.
             let is_recovering =
@@ -83,7 +86,7 @@ impl Poll {
             let is_impaired = state.is_unreachable || is_recovering;
             if is_impaired && self.is_detectable(state.impaired_since_ms) {
                 self.fail(format!(
-                    "OK, but {} has been impaired since {:?} ms",
+                    "{} as healthy, but it has been impaired since {:?} ms",
                     node.name, state.impaired_since_ms
                 ));
             }

@@ -21,7 +21,7 @@ pub(super) fn evaluate(view: &ClusterView, ignored: &[Kind]) -> (bool, String) {
     if health.partial {
         let reason = format!(
             "cannot ignore {codes}, because {} runs an older release and may have other problems \
-             that it does not identify: {}",
+             that have no condition code: {}",
             view.viewpoint, health.summary
         );
         return (false, reason);

@@ -2,9 +2,11 @@
 
 use super::{Finding, placement};
 use crate::args::rule::ProductionRule;
+use crate::commands::cluster::conditions;
 use crate::commands::cluster::ring::fetch_layout;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
+use kvd_conditions::Kind;
 use proto::build;
 use proto::duration::format_seconds;
 use proto::format::counted;
@@ -85,16 +87,9 @@ fn live_nodes(view: &ClusterView) -> impl Iterator<Item = &NodeView> {
 }
 
 fn review_clocks(view: &ClusterView) -> Option<Finding> {
-    let problems = live_nodes(view).filter_map(|node| {
-        let offset_ms = node.stats.as_ref()?.clock_offset_ms;
-        let offset = format_seconds((offset_ms.unsigned_abs() + 500) / 1000);
-        let direction = if offset_ms > 0 { "ahead" } else { "behind" };
-        (offset_ms != 0).then(|| format!("the clock of {} is {offset} {direction}", node.name))
-    });
-    Finding::from_problems(
-        problems,
-        "synchronize the host's clock with NTP; no restart is required",
-    )
+    let skew = conditions::list(view).iter().find(|it| it.code == Kind::ClockSkew.code())?;
+    let remedy = skew.remedy.as_ref().map_or("", |remedy| &remedy.text);
+    Finding::from_problems([skew.summary.clone()], remedy)
 }
 
 fn review_resources(view: &ClusterView) -> Option<Finding> {
@@ -297,10 +292,11 @@ mod tests {
             stats: Some(NodeStats { clock_offset_ms, ..Default::default() }),
             ..Default::default()
         };
-        let view = ClusterView {
+        let mut view = ClusterView {
             nodes: vec![node("n1", "1", 0), node("n2", "2", -45_000)],
             ..Default::default()
         };
+        kvd_conditions::complete(&mut view);
         assert_eq!(review_clocks(&view).unwrap().problem, "the clock of n2 is 45s behind");
         assert_eq!(review_versions(&view).unwrap().problem, "1 c on 1 node; 2 c on 1 node");
         let certs = [CertsView {

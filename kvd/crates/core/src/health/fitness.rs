@@ -16,7 +16,7 @@ const LINK_ENDS_MAX: usize = 8;
 /// What is known about a node that is up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reliability {
-    /// The node has a condition that counts as a stop, or did not report its link faults.
+    /// The node counts as stopped because of a condition, or did not report its link faults.
     Unreliable,
     /// The node works, except for its links to these nodes.
     FaultyLinks(Vec<Uid>),

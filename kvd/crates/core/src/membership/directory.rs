@@ -38,7 +38,7 @@ pub struct MemberStatus {
     pub has_unrecovered_damage: bool,
     /// Whether one of the member's open data files has been deleted.
     pub uses_deleted_file: bool,
-    /// A bitmap of the member's other health conditions. Nodes of 0.11.0 drop it when they relay a
+    /// A bitmap of the member's other health conditions. A 0.11.0 node drops it when it relays a
     /// report. It is the last field so that the complete report is the greater one.
     pub conditions: u64,
 }

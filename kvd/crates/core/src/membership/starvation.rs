@@ -32,7 +32,7 @@ impl StarvationMonitor {
     }
 }
 
-/// The timer delay from which a timeout is attributed to this node instead of its peer.
+/// The minimum timer delay at which a timeout is attributed to this node instead of its peer.
 const STALL_MIN: Duration = Duration::from_millis(250);
 
 /// Describes why a call timed out, as a phrase that follows the peer's name. The peer had `allowed`

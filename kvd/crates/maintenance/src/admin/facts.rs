@@ -1,4 +1,4 @@
-//! Collects the input to the health conditions that a cluster view does not contain.
+//! Collects the inputs that the health conditions need but a cluster view lacks.
 
 use super::members::list_member_views;
 use super::suspects;

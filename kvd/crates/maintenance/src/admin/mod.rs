@@ -5,7 +5,7 @@
 //! | `status` | The statistics that a node reports about itself |
 //! | `view` | The cluster view from this node |
 //! | `members` | The state and statistics of each member |
-//! | `facts` | The input to the health conditions that a cluster view does not contain |
+//! | `facts` | The inputs that the health conditions need but a cluster view lacks |
 //! | `own_conditions` | The start times of this node's conditions, and their publication through gossip |
 //! | `page` | The nodes that a cluster view lists |
 //! | `observations` | The lag and liveness of a node, as the other members report them |

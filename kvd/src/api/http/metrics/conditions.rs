@@ -22,6 +22,6 @@ pub(super) fn encode(writer: &mut MetricWriter<'_>, view: &ClusterView) -> Encod
         ];
         Some((labels, f64::from(condition.subject_count.max(1))))
     });
-    let help = "Subjects of each active condition, as seen by this node; `local` is true if this node is one";
+    let help = "Number of subjects of each active condition, as seen by this node";
     writer.write_gauges("kvd_condition", help, series)
 }
