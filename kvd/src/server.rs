@@ -593,6 +593,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&hints).run());
     node.spawn(Arc::clone(&repair).run());
     node.spawn(Arc::clone(&scrub).run());
+    node.spawn(Arc::clone(&scrub).watch_files());
     node.spawn(Arc::clone(&gc).run(GraceLogOptions {
         directory: config.data_dir.clone(),
         memory_bytes: config.write_buffer_mib.bytes() as usize,

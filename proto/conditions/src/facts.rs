@@ -1,7 +1,7 @@
 //! The inputs that the conditions need but a cluster view lacks.
 
 use crate::kinds::KindSet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What the connected node knows besides its cluster view.
 #[derive(Debug, Default)]
@@ -9,6 +9,9 @@ pub struct Facts {
     /// The kinds that gossip and the failure detector attribute to each member, by UID. In a sparse
     /// cluster, the view has no statistics for most members.
     pub members: BTreeMap<Vec<u8>, KindSet>,
+    /// The UIDs of the members that are running, but are rejected because they have not recorded a
+    /// data loss.
+    pub unrecorded_losses: BTreeSet<Vec<u8>>,
     /// Whether the view's failing partitions would all be available if the nodes in an unknown state
     /// were up.
     pub is_availability_unknown: bool,

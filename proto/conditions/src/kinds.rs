@@ -211,7 +211,7 @@ declare_kinds! {
     }
     DataFileDeleted("DATA_FILE_DELETED", DEGRADED, NODE, KEEP_RUNNING, Alert::Critical) {
         meaning: "One of the node's open data files has been deleted. Its data is lost when the \
-                  node stops.",
+                  node stops. A node detects this within 10 seconds.",
         remedy: "Replace the node while it is running.",
         page: "operations/corruption.md",
     }

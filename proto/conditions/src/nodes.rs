@@ -102,7 +102,10 @@ fn classify_node(node: &NodeView, facts: &Facts, now_ms: u64) -> KindSet {
     let sickness = (node.sickness() != Sickness::Unspecified).then_some(Kind::NodeSick);
     let outage = node.outage.as_ref().and_then(classify_outage);
     let current = observed.union(reported).iter().chain(drained).filter(is_current);
-    current.chain(liveness).chain(sickness).chain(outage).collect()
+    // If the node is up, the rejected process is a copy of it.
+    let is_rejected = state != NodeState::Up && facts.unrecorded_losses.contains(&node.uid[..]);
+    let unwritable = is_rejected.then_some(Kind::DirectoryUnwritable);
+    current.chain(liveness).chain(unwritable).chain(sickness).chain(outage).collect()
 }
 
 fn classify_outage(outage: &Outage) -> Option<Kind> {

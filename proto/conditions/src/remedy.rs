@@ -97,7 +97,10 @@ pub(crate) fn choose(kind: Kind, subjects: &[String], evidence: &Evidence<'_>) -
         }
         Kind::ResourceShortage => inspect("kvctl doctor"),
         Kind::TrustDiffers | Kind::CertificateExpiring => inspect("kvctl certs list"),
-        Kind::KeyspaceFull => inspect("kvctl keyspaces list"),
+        Kind::KeyspaceFull => {
+            let command = format!("kvctl keyspaces set {first} --size-max SIZE");
+            make_remedy(Reconfigure, "delete keys, or raise the limit", &command)
+        }
         Kind::HotKey => inspect("kvctl hot"),
         Kind::NodeStateUnknown => {
             make_remedy(Wait, "wait a few seconds, or connect to another node", "")
@@ -160,7 +163,13 @@ fn remove_dead_nodes(evidence: &Evidence<'_>) -> Option<Remedy> {
     if !can_judge_peers(evidence) {
         return None;
     }
-    let names = evidence.names(Kind::NodeDown);
+    // A node that is rejected until it can write its directory is not dead, and must keep running.
+    let (mut names, running) =
+        (evidence.names(Kind::NodeDown), evidence.names(Kind::DirectoryUnwritable));
+    names.retain(|name| !running.contains(name));
+    if names.is_empty() {
+        return None;
+    }
     let text = format!(
         "start or reconnect {}; if the loss is permanent, preview the removal",
         list(&names)

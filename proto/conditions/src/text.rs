@@ -53,6 +53,10 @@ fn summarize(kind: Kind, subjects: &[String], evidence: &Evidence<'_>) -> String
             format_names(&facts.removed_by, " has", " have").unwrap_or_default()
         ),
         Kind::NodeEmpty | Kind::NodeBlank | Kind::Unclassified => kind.definition().meaning.into(),
+        Kind::DirectoryUnwritable if !facts.unrecorded_losses.is_empty() => conjugate(
+            " is running, but is rejected because it has not recorded a data loss",
+            " are running, but are rejected because they have not recorded a data loss",
+        ),
         Kind::DirectoryUnwritable => conjugate(
             " cannot record a data loss, because its data directory is not writable",
             " cannot record a data loss, because their data directories are not writable",

@@ -33,12 +33,11 @@ fn corrupt_markers(node: &mut Node) {
     assert!((0..MARKERS).all(|number| corrupt_value(&node.data_dir.join("store"), number) > 0));
 }
 
-#[test(needs(PROMTOOL))]
+#[test(long, needs(PROMTOOL))]
 fn node_with_a_deleted_file_is_not_safe_to_stop() {
     let cluster = Cluster::start(3);
     kvctl(&cluster, 0, "put k v --w 3");
     fs::remove_file(cluster.nodes[2].data_dir.join("store/shard-3.redb")).unwrap();
-    kvctl(&cluster, 0, "scrub start");
     let deleted =
         observe(&cluster, 0).expect(Kind::DataFileDeleted, "n3", "degraded", &["n1", "n2"]);
     assert_eq!(deleted["remedy"]["action"], "replace");
@@ -126,6 +125,13 @@ fn restored_node_cannot_write_its_directory() {
     let status = n2.json(&["status"]).unwrap();
     assert!(!status.to_string().contains("--dead"), "{status:#}");
     assert!(status["verdict"]["next"].as_str().unwrap().contains("keep n2 running"), "{status:#}");
+
+    // The peers reject n2, so they must infer the condition, and must not treat n2 as dead.
+    let n1 = observe(&cluster, 0);
+    n1.expect(Kind::DirectoryUnwritable, "n2", "degraded", &[]);
+    let status = n1.json(&["status"]).unwrap();
+    assert!(status["verdict"]["next"].as_str().unwrap().contains("keep n2 running"), "{status:#}");
+    assert!(!status.to_string().contains("--dead"), "{status:#}");
 
     fs::remove_dir(obstacle).unwrap();
     observe(&cluster, 0).expect(Kind::ValuesQuarantined, "n2", "ok", ALL_THREE);

@@ -136,6 +136,8 @@ pub async fn check_peer_start(
             *newest = Some(it);
             peer.record_start(it);
         }
+        // The peer reconnects until it has recorded the loss, which must not flood the event log.
+        StartCheck::RolledBack(_) | StartCheck::LostWrites if !peer.record_loss_rejection() => {}
         StartCheck::RolledBack(count) => {
             let name = cluster.name_of(peer.uid);
             let message = format!(

@@ -24,6 +24,7 @@ pub(super) fn collect(
     let layout = &cluster.layout;
     Facts {
         members: list_member_kinds(cluster, nodes),
+        unrecorded_losses: list_unrecorded_losses(cluster),
         is_availability_unknown: is_availability_unknown(cluster, nodes, serving),
         lacks_majority: !cluster.is_majority_reachable(),
         needs_full_nodes: !serving.full.is_empty()
@@ -39,7 +40,9 @@ pub(super) fn collect(
 pub(super) fn classify_members(node: &Node, cluster: &Cluster) -> BTreeMap<Uid, KindSet> {
     let nodes = list_member_views(node, cluster, Detail::Status);
     let members = list_member_kinds(cluster, &nodes);
-    let facts = Facts { members, split: describe_split(node, cluster), ..Facts::default() };
+    let (unrecorded_losses, split) =
+        (list_unrecorded_losses(cluster), describe_split(node, cluster));
+    let facts = Facts { members, unrecorded_losses, split, ..Facts::default() };
     let kinds = classify_nodes(&nodes, &facts, clock::now_ms());
     let members = nodes.iter().zip(kinds);
     members.filter_map(|(view, kinds)| Some((Uid::from_slice(&view.uid)?, kinds))).collect()
@@ -68,6 +71,11 @@ fn list_member_kinds(cluster: &Cluster, nodes: &[NodeView]) -> BTreeMap<Vec<u8>,
         (!kinds.is_empty()).then(|| (view.uid.to_vec(), kinds))
     };
     nodes.iter().filter_map(list_kinds).collect()
+}
+
+fn list_unrecorded_losses(cluster: &Cluster) -> BTreeSet<Vec<u8>> {
+    let rejected = cluster.peers.values().filter(|peer| peer.has_unrecorded_loss());
+    rejected.map(|peer| peer.uid.to_bytes().to_vec()).collect()
 }
 
 /// Returns whether some nodes are in an unknown state, and no request would fail if they were healthy.

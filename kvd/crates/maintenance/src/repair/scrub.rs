@@ -36,6 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(600);
 /// Interval between checks for the end of a data-loss recovery.
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Interval between checks for deleted data files.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// What one step of a scrub has found.
 #[derive(Default)]
 struct Findings {
@@ -176,6 +179,16 @@ impl Scrubber {
                 schedule.save(store).await;
             }
             self.record_outcome(outcome, schedule.counted_from_ms);
+        }
+    }
+
+    /// Checks for deleted data files until the node stops. Between scrubs, a node with such a file would
+    /// otherwise be reported as safe to stop.
+    #[boxed]
+    pub async fn watch_files(self: Arc<Self>) {
+        loop {
+            clock::sleep_until_tick(FILE_CHECK_INTERVAL).await;
+            let _ = self.check_files_exist().await; // the store records the result for the status
         }
     }
 

@@ -14,6 +14,7 @@ use kvd_core::repair::merkle::Span;
 use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 /// The result of verifying the checksums of one page of records.
@@ -105,10 +106,18 @@ impl Store {
             };
             // Files come and go, so a file must be in use both before and after the directory is read.
             let before = list_used()?;
-            let existing = BTreeSet::from_iter(self.inner.disk.list()?);
+            // The listing only saves a lookup per file. It fails if no file descriptor is free, which must
+            // not stop the node.
+            let existing = BTreeSet::from_iter(self.inner.disk.list().unwrap_or_default());
             let after = list_used()?;
-            let is_deleted =
-                |name: &&String| !existing.contains(*name) && self.inner.disk.len(name).is_err();
+            let is_deleted = |name: &&String| {
+                !existing.contains(*name)
+                    && self
+                        .inner
+                        .disk
+                        .len(name)
+                        .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+            };
             let deleted = before.intersection(&after).find(is_deleted).cloned();
             self.damage().set_uses_deleted_file(deleted.is_some());
             Ok(deleted)
