@@ -142,6 +142,7 @@ fn find_node_start_ms(node: &NodeView, kind: Kind) -> Option<u64> {
         Kind::NodeSuspect | Kind::NodeStateUnknown if node.state() == NodeState::Up => {
             node.stats_at_ms
         }
+        Kind::DirectoryUnwritable if node.state() != NodeState::Up => node.since_ms,
         Kind::NodeDown
         | Kind::NodeStateUnknown
         | Kind::RereplicationBlocked
