@@ -542,8 +542,9 @@ pub fn run(kvctl: Kvctl) -> Output {
 /// If the command fails.
 pub fn run_ok(kvctl: Kvctl) -> Vec<u8> {
     let output = run(kvctl);
-    assert!(output.status.success(), "{}: {}", output.status, to_string_lossy(&output.stderr));
-    output.stdout
+    let Output { status, stdout, stderr } = output;
+    assert!(status.success(), "{status}: {}{}", to_string_lossy(&stderr), to_string_lossy(&stdout));
+    stdout
 }
 
 /// Returns the current and the peak resident memory of a process, in KiB.

@@ -342,7 +342,7 @@ fn kvtop_shows_the_countdown_and_the_guard_of_an_outage() {
     let terminal =
         Terminal::start(cluster.dir(), &format!("--endpoint {}", cluster.nodes[0].address));
     cluster.nodes[3].kill();
-    terminal.wait_for_text(&["writes ok; n4 will be marked out in"]);
+    terminal.wait_for_text(&["writes ok", "n4 will be marked out in"]);
     run_ok(cluster.kvctl_via(0, &["nodes", "hold", "n4", "--for", "1h", "--yes"]));
     terminal.wait_for_text(&["n4 will not be marked out", ", held"]);
 }

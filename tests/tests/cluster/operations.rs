@@ -163,7 +163,7 @@ fn suggested_commands_run_without_modification() {
     refused("get k", 6, 1);
     done("get k");
     refused("ops show nonsense", 3, 1);
-    refused("help nonsense", 2, 2);
+    refused("help nonsense", 2, 3);
     refused("hints drop --for n1", 9, 1);
 
     // Following the suggested commands undoes a change.

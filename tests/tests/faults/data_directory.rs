@@ -289,7 +289,8 @@ fn full_disk_rejects_puts_but_allows_gets_and_deletes() {
 
     // The status also shows it: with one more node stopped, no put could reach W.
     let status = to_string_lossy(&run_ok(cluster.kvctl_via(0, &["status"])));
-    assert!(status.contains("DISK_FULL  n2 rejects puts because its disk is full"), "{status}");
+    let condition = status.lines().find(|line| line.contains("DISK_FULL")).expect(&status);
+    assert!(condition.ends_with("n2 rejects puts because its disk is full"), "{status}");
     assert!(status.contains("up, disk full"), "{status}");
     let plan = run_ok(cluster.kvctl_via(0, &["quorum", "set", "--r", "1", "--dry-run"]));
     let plan = to_string_lossy(&plan);

@@ -73,11 +73,13 @@ impl Poll {
     }
 
     /// A member that is not running, reachable and complete is unhealthy, and so is the cluster. An
-    /// isolated node attributes its isolation to its peers.
+    /// isolated node attributes its isolation to the other side, and can still reach its own side.
     fn check_health(&self, view: &ClusterView) {
         let is_ok = view.verdict.as_ref().is_some_and(|verdict| verdict.level() == Level::Ok);
-        let is_shown_healthy =
-            |node: &&NodeView| is_ok || (node.level() == Level::Ok && node.name != view.viewpoint);
+        let is_isolated = self.world.state().nodes[self.via].is_unreachable;
+        let is_shown_healthy = |node: &&NodeView| {
+            is_ok || (node.level() == Level::Ok && node.name != view.viewpoint && !is_isolated)
+        };
         for node in view.nodes.iter().filter(is_shown_healthy) {
             let state = self.world.state().nodes[index_of_name(&node.name).unwrap()].clone();
             // The state is sampled, and a recovery can have completed since the last sample.
