@@ -77,8 +77,13 @@ fn deleted_values_are_quarantined_and_can_be_recovered() {
     let quarantine = cluster.nodes[1].data_dir.join("quarantine");
     for keyspace in KEYSPACES {
         assert_eq!(read(&cluster, keyspace, "deleted"), [""; 0], "{keyspace}");
-        let file = quarantine.join(format!("{keyspace}.jsonl")).display().to_string();
-        run_ok(cluster.kvctl(&["load", "-k", keyspace, &file, "--on-conflict", "skip"]));
+        let file = quarantine.join(format!("{keyspace}.jsonl"));
+        // The counter's record may have received the later increment, and then differs from its hint.
+        let lines = fs::read_to_string(file).unwrap();
+        let is_wanted = |line: &&str| !line.contains(r#""key_b64":"Y291bnRlcg==""#);
+        let wanted = String::from_iter(lines.split_inclusive('\n').filter(is_wanted));
+        let load = cluster.kvctl(&["load", "-k", keyspace, "-", "--on-conflict", "skip"]);
+        run_ok(load.stdin(wanted.as_bytes()));
         for (key, value) in [("kept", &old[..]), ("deleted", &old), ("recreated", "new")] {
             assert_eq!(read(&cluster, keyspace, key), [value], "{keyspace}/{key}");
         }
