@@ -112,6 +112,11 @@ impl Failure {
         Self::new(Exit::Internal, "INTERNAL", what).advice("please report this as a bug")
     }
 
+    /// Creates the failure for an output that its reader has closed. It prints no message.
+    pub(crate) fn broken_pipe() -> Self {
+        Self::new(Exit::BrokenPipe, "BROKEN_PIPE", "")
+    }
+
     /// Creates a failure for a local file that could not be read or written.
     pub(crate) fn file(path: &std::path::Path, error: &io::Error) -> Self {
         Self::new(Exit::Internal, "FILE", format!("{}: {error}", path.display()))

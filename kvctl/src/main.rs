@@ -28,6 +28,7 @@ mod region;
 mod replica;
 mod scratch;
 mod seeds;
+mod signals;
 mod slips;
 mod text;
 mod time;
@@ -39,6 +40,7 @@ use crate::config::Settings;
 use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use crate::help_groups::ParseError;
+use crate::signals::ReceivedSignal;
 use clap::CommandFactory;
 use proto_base::shutdown::shut_down_runtime;
 use std::process::ExitCode;
@@ -71,9 +73,10 @@ fn main() -> ExitCode {
         Ok(settings) => settings,
         Err(failure) => return failure.report(early_error_format()).into(),
     };
+    let received = ReceivedSignal::default();
     let exit = match tokio::runtime::Runtime::new() {
         Ok(runtime) => {
-            let exit = run(&runtime, settings.clone(), cli.command);
+            let exit = run(&runtime, settings.clone(), cli.command, &received);
             // A pending read from stdin must not keep the process alive.
             shut_down_runtime(runtime, STOP_TIMEOUT);
             exit
@@ -81,6 +84,7 @@ fn main() -> ExitCode {
         Err(error) => Err(Failure::internal(format!("failed to start the async runtime: {error}"))),
     };
     let exit = exit.unwrap_or_else(|failure| failure.report(settings.error_format()));
+    received.raise_again();
     if exit != Exit::Ok {
         mention_similar_command(&settings);
     }
@@ -111,11 +115,13 @@ fn run(
     runtime: &tokio::runtime::Runtime,
     settings: Settings,
     command: args::Command,
+    received: &ReceivedSignal,
 ) -> Result<Exit, Failure> {
     runtime.block_on(async {
-        let (Ok(mut interrupt), Ok(mut terminate)) = (
+        let (Ok(mut interrupt), Ok(mut terminate), Ok(())) = (
             signal(SignalKind::interrupt()),
             signal(SignalKind::terminate()),
+            received.start_recording(),
         ) else {
             return Err(Failure::internal("failed to install signal handlers"));
         };
@@ -124,7 +130,7 @@ fn run(
         let exit = loop {
             tokio::select! {
                 done = &mut running => return done.unwrap_or_else(|panic| Err(Failure::internal(panic.to_string()))),
-                _ = interrupt.recv() => if !interrupt_notice.is_ignoring_interrupts() { break Exit::Interrupted },
+                _ = interrupt.recv() => if interrupt_notice.is_ignoring_interrupts() { received.clear() } else { break Exit::Interrupted },
                 _ = terminate.recv() => break Exit::Terminated,
             }
         };

@@ -509,6 +509,11 @@ impl Kvctl {
         self
     }
 
+    /// Returns the underlying command, for a test that handles the process itself.
+    pub fn into_command(self) -> Command {
+        self.command
+    }
+
     /// Sets the command's standard input.
     pub fn stdin(mut self, bytes: &[u8]) -> Self {
         self.stdin = bytes.to_vec();

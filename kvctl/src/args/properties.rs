@@ -27,6 +27,8 @@ pub(crate) struct Properties {
     pub sends_key_requests: bool,
     /// Whether `--timeout` limits the total wait for a condition rather than one request.
     pub waits: bool,
+    /// Whether the command prints events until it is stopped.
+    pub streams: bool,
     /// Whether the command starts an editor.
     pub needs_terminal: bool,
 }
@@ -37,6 +39,7 @@ const READ: Properties = Properties {
     uses_keyspace: false,
     sends_key_requests: false,
     waits: false,
+    streams: false,
     needs_terminal: false,
 };
 const CHANGE: Properties = Properties { is_read_only: false, ..READ };
@@ -54,6 +57,10 @@ impl Properties {
     const fn waiting(self) -> Self {
         Self { waits: true, ..self }
     }
+
+    const fn streaming(self) -> Self {
+        Self { streams: true, ..self }
+    }
 }
 
 impl Command {
@@ -61,7 +68,7 @@ impl Command {
         match self {
             Self::Get(_) => READ_KEYS.printing(&[Table, Json, Jsonl, Raw]),
             Self::Exists(_) => READ_KEYS.printing(TEXT_OR_JSON),
-            Self::Watch(_) => READ_KEYS.printing(TEXT_OR_JSON).waiting(),
+            Self::Watch(_) => READ_KEYS.printing(TEXT_OR_JSON).waiting().streaming(),
             Self::Smembers(_) => READ_KEYS.printing(&[Table, Json, Jsonl, Name, Raw]),
             Self::Ls(_) | Self::Siblings(SiblingsCommand::List { .. }) => READ_KEYS,
             Self::Put(_) | Self::Delete(_) | Self::Incr(_) | Self::Touch(_) => CHANGE_KEYS,
@@ -75,8 +82,8 @@ impl Command {
             Self::Bench(_) => CHANGE_KEYS.printing(&[Table, Wide, Json, Jsonl, Tsv]),
             Self::Backup(command) => describe_backup(command),
 
-            Self::Status { watch: Some(_) } => READ.printing(&[Table, Wide, Jsonl]),
-            Self::Events(args) if args.follow => READ.printing(&[Table, Jsonl]),
+            Self::Status { watch: Some(_) } => READ.printing(&[Table, Wide, Jsonl]).streaming(),
+            Self::Events(args) if args.follow => READ.printing(&[Table, Jsonl]).streaming(),
             Self::Events(_) => READ.printing(&[Table, Wide, Json, Jsonl, Tsv]),
             Self::Status { watch: None } | Self::Doctor(_) | Self::Hot(_) | Self::Clients(_) => {
                 READ

@@ -24,6 +24,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{DEFAULT_N, keyspace_from_options};
 use crate::region::Locality;
+use crate::signals::wait_until_stdout_is_closed;
 use bulk::{backup, bench, dump, load};
 use clap::ValueEnum;
 use cluster::{
@@ -61,7 +62,11 @@ pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Fa
     let settings =
         cap_request_timeout(fall_back_to_supported_format(supported, settings), properties);
     let connection = Connection::new(&settings);
-    let done = dispatch(&settings, &connection, command).await;
+    let done = tokio::select! {
+        biased;
+        done = dispatch(&settings, &connection, command) => done,
+        () = wait_until_stdout_is_closed(), if properties.streams => Err(Failure::broken_pipe()),
+    };
     // With JSON output, an error must be the only text on stderr.
     if done.is_ok() || !settings.format.is_json() {
         connection.report_failover();

@@ -178,7 +178,7 @@ pub(crate) fn print_json(settings: &Settings, value: ErasedValue<'_>) -> Result<
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Failure::new(Exit::BrokenPipe, "BROKEN_PIPE", ""),
+        ErrorKind::BrokenPipe => Failure::broken_pipe(),
         _ => Failure::new(Exit::Internal, "STDOUT", format!("failed to write to stdout: {error}")),
     })
 }

@@ -5,6 +5,7 @@
 use crate::stub::*;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::*;
+use std::os::unix::process::ExitStatusExt;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
@@ -324,7 +325,7 @@ fn interrupted_wait_prints_command_to_resume_waiting() {
     running.wait_for_stderr_line("op-00000001 is in progress");
     running.send_signal(rustix::process::Signal::INT);
     let output = running.wait();
-    assert_failure(&output, 130);
+    assert_eq!((output.status.signal(), output.stdout.len()), (Some(2), 0));
     let expected =
         "op-00000001 is still running; to wait for it again: kvctl ops wait op-00000001\n";
     assert!(stderr_text(&output).ends_with(expected), "{}", stderr_text(&output));

@@ -39,6 +39,7 @@ mod retries;
 mod rust_library;
 mod secrets;
 mod sets;
+mod signals;
 mod tls;
 mod tokens;
 mod traffic;
