@@ -55,6 +55,12 @@ pub(crate) fn validate(key: Vec<u8>) -> Result<Bytes, Failure> {
     }
 }
 
+/// Returns the text of a key for JSON output, or `None` if the key is not UTF-8. An escaped or
+/// approximate text would name another key.
+pub(crate) fn to_json_text(key: &[u8]) -> Option<String> {
+    str::from_utf8(key).ok().map(str::to_owned)
+}
+
 /// Formats a key as a command-line argument, quoted or encoded as needed for use in a shell.
 pub(crate) fn to_shell_argument(key: &[u8]) -> String {
     match std::str::from_utf8(key) {

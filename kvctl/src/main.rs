@@ -33,6 +33,7 @@ mod slips;
 mod text;
 mod time;
 mod topology;
+mod tsv;
 mod value;
 
 use crate::args::translate::{Suggestion, find_note, process_args};

@@ -109,15 +109,11 @@ pub(crate) fn format_typed_preview(sibling: &Sibling) -> String {
     format_type_label(sibling) + &format_preview(&sibling.value)
 }
 
-/// Returns a whole value on one line, preceded by its type if it is a collection. Binary values are
-/// escaped like keys.
+/// Returns a whole value as a TSV field. The type label of a collection is an invalid escape, so that
+/// `load` cannot mistake the collection for a string.
 pub(crate) fn format_typed_value(sibling: &Sibling) -> String {
-    let text = if is_text(&sibling.value) {
-        String::from_utf8_lossy(&sibling.value).replace(char::is_control, " ")
-    } else {
-        crate::key::to_display_string(&sibling.value)
-    };
-    format_type_label(sibling) + &text
+    let (label, value) = (format_type_label(sibling), crate::tsv::escape(&sibling.value));
+    if label.is_empty() { value } else { format!("\\{label}{value}") }
 }
 
 fn format_type_label(sibling: &Sibling) -> String {

@@ -18,6 +18,8 @@ pub(crate) enum Format {
     Tsv,
     /// Names only, one per line
     Name,
+    /// Names only, each followed by a NUL byte, for `xargs -0`
+    Name0,
     /// Unescaped value bytes, even if the output is a terminal
     Raw,
     /// SVG image (`ring export` only)
@@ -29,6 +31,11 @@ impl Format {
     /// JSON.
     pub(crate) fn is_json(self) -> bool {
         matches!(self, Self::Json | Self::Jsonl)
+    }
+
+    /// Returns whether the format prints only names.
+    pub(crate) fn is_names(self) -> bool {
+        matches!(self, Self::Name | Self::Name0)
     }
 }
 

@@ -2,14 +2,14 @@
 //!
 //! The matches have no wildcard arm, so a new command does not compile until it is declared here.
 
-use super::format::Format::{self, Json, Jsonl, Name, Raw, Svg, Table, Tsv, Wide};
+use super::format::Format::{self, Json, Jsonl, Name, Name0, Raw, Svg, Table, Tsv, Wide};
 use super::{
     BackupCommand, CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand,
     HintsCommand, KeyspacesCommand, NodesCommand, OpsCommand, PlanCommand, QuorumCommand,
     RedisCommand, RegionsCommand, RepairCommand, RingCommand, ScrubCommand, SiblingsCommand,
 };
 
-const ALL_TABULAR: &[Format] = &[Table, Wide, Json, Jsonl, Tsv, Name];
+const ALL_TABULAR: &[Format] = &[Table, Wide, Json, Jsonl, Tsv, Name, Name0];
 const TEXT_OR_JSON: &[Format] = &[Table, Json, Jsonl];
 const JSON_ONLY: &[Format] = &[Json, Jsonl];
 const TEXT_ONLY: &[Format] = &[Table];
@@ -69,7 +69,7 @@ impl Command {
             Self::Get(_) => READ_KEYS.printing(&[Table, Json, Jsonl, Raw]),
             Self::Exists(_) => READ_KEYS.printing(TEXT_OR_JSON),
             Self::Watch(_) => READ_KEYS.printing(TEXT_OR_JSON).waiting().streaming(),
-            Self::Smembers(_) => READ_KEYS.printing(&[Table, Json, Jsonl, Name, Raw]),
+            Self::Smembers(_) => READ_KEYS.printing(&[Table, Json, Jsonl, Name, Name0, Raw]),
             Self::Ls(_) | Self::Siblings(SiblingsCommand::List { .. }) => READ_KEYS,
             Self::Put(_) | Self::Delete(_) | Self::Incr(_) | Self::Touch(_) => CHANGE_KEYS,
             Self::Sadd(_) | Self::Srem(_) | Self::Load(_) => CHANGE_KEYS,
@@ -77,7 +77,7 @@ impl Command {
             Self::Resolve(args) if args.dry_run => CHANGE_KEYS.printing(&[Table, Raw]),
             Self::Resolve(_) => CHANGE_KEYS,
             Self::Dump(args) if args.hash || args.tree.is_some() => READ_KEYS.printing(TEXT_ONLY),
-            Self::Dump(_) => READ_KEYS.printing(&[Jsonl, Json, Name]),
+            Self::Dump(_) => READ_KEYS.printing(&[Jsonl, Json, Name, Name0]),
             Self::Bench(args) if args.clean => CHANGE_KEYS,
             Self::Bench(_) => CHANGE_KEYS.printing(&[Table, Wide, Json, Jsonl, Tsv]),
             Self::Backup(command) => describe_backup(command),

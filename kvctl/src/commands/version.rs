@@ -5,7 +5,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Names};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -53,7 +53,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         envelope: &envelope,
         heading: String::new(),
         table,
-        names: vec![KVCTL.to_owned()],
+        names: Names::one(KVCTL.to_owned()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)

@@ -1,6 +1,7 @@
 //! Output formatting. Results are printed to stdout as a table, JSON, JSON Lines, TSV or a list of
 //! names, and informational messages are printed to stderr.
 
+pub(crate) mod names;
 pub(crate) mod progress;
 pub(crate) mod screen;
 pub(crate) mod table;
@@ -18,6 +19,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, ErrorKind, Write};
 use table::{Table, wrap_text};
+
+pub(crate) use names::Names;
 
 /// The top-level JSON object that wraps a command's result with its schema name and cluster
 /// metadata.
@@ -84,18 +87,18 @@ pub(crate) struct CommandResult<'a, T> {
     /// Text printed above the table in human-readable output.
     pub heading: String,
     pub table: Table,
-    /// The names that `-o name` prints, one per line.
-    pub names: Vec<String>,
+    /// The names that `-o name` and `-o name0` print.
+    pub names: Names,
 }
 
 impl<T: Serialize> CommandResult<'_, T> {
     /// Prints the result in the selected format.
     pub(crate) fn print(&self, settings: &Settings) -> Result<(), Failure> {
-        write(self.render(settings)?.as_bytes())
+        write(&self.render(settings)?)
     }
 
     /// Renders the result in the selected format.
-    pub(crate) fn render(&self, settings: &Settings) -> Result<String, Failure> {
+    pub(crate) fn render(&self, settings: &Settings) -> Result<Vec<u8>, Failure> {
         render(settings, &self.envelope.erased(), &self.heading, &self.table, &self.names)
     }
 }
@@ -123,13 +126,13 @@ fn render(
     envelope: &Envelope<ErasedValue<'_>>,
     heading: &str,
     table: &Table,
-    names: &[String],
-) -> Result<String, Failure> {
-    Ok(match settings.format {
+    names: &Names,
+) -> Result<Vec<u8>, Failure> {
+    let text = match settings.format {
         Format::Json => to_pretty_json(envelope)?,
         Format::Jsonl => to_json_lines(envelope)?,
         Format::Tsv => table.render_tsv(),
-        Format::Name => names.iter().map(|name| format!("{name}\n")).collect(),
+        Format::Name | Format::Name0 => return names.render(settings),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
             let heading = match settings.stdout.columns {
                 Some(columns) => wrap_heading(heading, columns),
@@ -137,7 +140,8 @@ fn render(
             };
             heading + &table.render(settings.format == Format::Wide, settings.stdout)
         }
-    })
+    };
+    Ok(text.into_bytes())
 }
 
 /// Word-wraps `text` to a width of `columns`. Indented lines are not wrapped, because they contain

@@ -1,6 +1,8 @@
 //! Tables with aligned columns.
 
 use crate::config::StreamProperties;
+use crate::printable::escape_control_chars;
+use crate::{key, tsv};
 use console::Style;
 use std::borrow::Cow;
 use unicode_width::UnicodeWidthStr;
@@ -37,7 +39,7 @@ struct Column {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cell {
     text: String,
-    /// The cell's text in TSV output, if it differs from the displayed text.
+    /// The cell's escaped TSV field, unless it is derived from the displayed text.
     tsv_text: Option<String>,
     tone: Tone,
 }
@@ -80,7 +82,14 @@ impl Tone {
 impl Cell {
     /// Creates a coloured cell.
     pub(crate) fn with_tone(text: impl Into<String>, tone: Tone) -> Self {
-        Self { text: crate::printable::escape_control_chars(&text.into()), tsv_text: None, tone }
+        let exact = text.into();
+        let text = escape_control_chars(&exact);
+        Self { tsv_text: (text != exact).then(|| tsv::escape(exact.as_bytes())), text, tone }
+    }
+
+    /// Creates a cell for a key, which may contain any bytes.
+    pub(crate) fn from_key(key: &[u8]) -> Self {
+        Self::from(key::to_display_string(key)).with_tsv_field(tsv::escape(key))
     }
 
     /// Creates a cell that is shortened only in the tables for people. TSV output has the full text.
@@ -91,14 +100,19 @@ impl Cell {
     /// Overrides the cell's text in TSV output. Scripts depend on the TSV text, so it must not
     /// change when the displayed text is reworded.
     pub(crate) fn with_tsv_text(self, text: &str) -> Self {
-        Self { tsv_text: Some(crate::printable::escape_control_chars(text)), ..self }
+        self.with_tsv_field(tsv::escape(text.as_bytes()))
+    }
+
+    /// Sets the cell's TSV field, which must already be escaped.
+    pub(crate) fn with_tsv_field(self, field: String) -> Self {
+        Self { tsv_text: Some(field), ..self }
     }
 
     /// Applies `change` to both the displayed text and the TSV text.
     fn map_text(self, change: impl Fn(&str) -> String) -> Self {
         let cell = Self::with_tone(change(&self.text), self.tone);
-        match &self.tsv_text {
-            Some(text) => cell.with_tsv_text(&change(text)),
+        match self.tsv_text.and_then(|field| tsv::unescape(field.as_bytes())) {
+            Some(text) => cell.with_tsv_text(&change(&String::from_utf8_lossy(&text))),
             None => cell,
         }
     }
@@ -274,9 +288,10 @@ impl Table {
             .collect();
         let mut text = titles.join("\t") + "\n";
         for row in &self.rows {
-            let cells: Vec<&str> =
-                row.iter().map(|cell| cell.tsv_text.as_deref().unwrap_or(&cell.text)).collect();
-            text += &(cells.join("\t") + "\n");
+            let fields = row.iter().map(|cell| {
+                cell.tsv_text.clone().unwrap_or_else(|| tsv::escape(cell.text.as_bytes()))
+            });
+            text += &(Vec::from_iter(fields).join("\t") + "\n");
         }
         text
     }

@@ -12,6 +12,7 @@ mod data_types;
 mod debug_bundle;
 mod doctor;
 mod empty_targets;
+mod exact_output;
 mod expiry;
 mod hot_keys;
 mod http;

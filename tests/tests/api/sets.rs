@@ -65,9 +65,13 @@ fn members_may_be_arbitrary_bytes_and_round_trip_through_a_file() {
     );
     let shown = ["\\x00\\xff", "\\x1b[2J", "-5", r"C:\\x", "two\\x0alines"];
     assert_eq!(
-        run_kvctl_in_sets(&cluster, 0, &["smembers", "odd"]).lines().collect::<Vec<_>>(),
+        run_kvctl_in_sets(&cluster, 0, &["--from-kvtop=read-only", "smembers", "odd"])
+            .lines()
+            .collect::<Vec<_>>(),
         shown
     );
+    let piped = tests::process::run(cluster.kvctl(&["-k", "sets", "smembers", "odd"]));
+    assert_eq!((piped.status.code(), piped.stdout.len()), (Some(2), 0));
     run_kvctl_in_sets(&cluster, 0, &["srem", "odd", "two\nlines"]);
 
     let raw = run_ok(cluster.kvctl(&["-k", "sets", "smembers", "odd", "-o", "raw"]));

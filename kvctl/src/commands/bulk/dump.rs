@@ -12,6 +12,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::name_guard::NameGuard;
+use crate::output::names::append_name;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::{context, key, output, value};
 use bytes::Bytes;
@@ -119,7 +120,7 @@ impl Dumper<'_> {
             prefix: self.prefix.clone(),
             partition: self.args.partition,
             limit: u32::from(self.args.page),
-            keys_only: self.explicit_format() == Some(Format::Name),
+            keys_only: self.prints_names(),
             ..ScanFilter::default()
         }
     }
@@ -127,7 +128,7 @@ impl Dumper<'_> {
     /// Writes one page of scan results to the output. If a key cannot be exported, prints the error
     /// and continues with the remaining keys.
     fn emit_page(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
-        let mut text = String::new();
+        let mut text = Vec::new();
         for item in items.iter().filter(|item| !item.siblings.is_empty()) {
             match self.emit_key(item, &mut text) {
                 Ok(()) => self.tally.keys += 1,
@@ -137,14 +138,13 @@ impl Dumper<'_> {
                 }
             }
         }
-        output::write(text.as_bytes())
+        output::write(&text)
     }
 
-    fn emit_key(&mut self, item: &ScanItem, text: &mut String) -> Result<(), Failure> {
-        if self.explicit_format() == Some(Format::Name) {
+    fn emit_key(&mut self, item: &ScanItem, text: &mut Vec<u8>) -> Result<(), Failure> {
+        if self.prints_names() {
             self.tally.bytes += item.siblings.iter().map(|sibling| sibling.size).sum::<u64>();
-            *text += &format!("{}\n", key::to_display_string(&item.key));
-            return Ok(());
+            return append_name(self.settings, &item.key, text);
         }
         for sibling in &item.siblings {
             value::verify_checksum(&item.key, sibling)?;
@@ -172,18 +172,19 @@ impl Dumper<'_> {
             if self.args.hash {
                 // A collection must not compare equal to a string with the same bytes.
                 let type_name = sibling.stored_type().collection_name().unwrap_or_default();
-                *text +=
-                    &format_hash_line(&item.key, &[type_name.as_bytes(), &sibling.value].concat());
+                let hashed = [type_name.as_bytes(), &sibling.value].concat();
+                text.extend(format_hash_line(&item.key, &hashed).into_bytes());
             } else if self.args.tree.is_none() {
                 // Print one line per value even with -o json, because scripts read dumps line by
                 // line.
-                *text += &output::to_json_line(&Line {
+                let line = output::to_json_line(&Line {
                     key_b64: crate::encoding::to_base64(&item.key),
                     value_b64: crate::encoding::to_base64(&sibling.value),
                     context: context::to_text(&item.context),
                     value_type: sibling.stored_type().collection_name(),
                     expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),
                 })?;
+                text.extend(line.into_bytes());
             }
         }
         Ok(())
@@ -206,10 +207,10 @@ impl Dumper<'_> {
             .advice(format!("omit --tree, or add --force={property} to write only the value")))
     }
 
-    /// Returns the output format specified with `-o` on the command line. Dumps ignore the
-    /// configured default format.
-    fn explicit_format(&self) -> Option<Format> {
-        self.settings.format_flag.filter(|_| self.args.tree.is_none() && !self.args.hash)
+    /// Returns whether `-o` on the command line selects only the keys. Dumps ignore the configured
+    /// default format.
+    fn prints_names(&self) -> bool {
+        self.settings.format_flag.is_some_and(Format::is_names)
     }
 
     fn finish(&self, progress: &Progress, incomplete: Option<Failure>) -> Exit {

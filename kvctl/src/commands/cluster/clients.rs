@@ -47,7 +47,8 @@ struct ClientJson {
 #[derive(Debug, JsonSchema, Serialize)]
 struct KeyJson {
     keyspace: String,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
 }
 
@@ -119,7 +120,7 @@ pub(crate) async fn run(
     let sections = traffic::sections(&report);
     let coverage = traffic::describe_coverage(&report);
     let names =
-        std::collections::BTreeSet::from_iter(sections[0].rows.iter().map(|row| row[0].clone()));
+        std::collections::BTreeSet::from_iter(report.clients.iter().map(|it| it.client.clone()));
     let envelope = &Envelope::from_view("kvctl.clients/v1", &view, to_json(report))
         .with_truncation(is_truncated);
     CommandResult {
@@ -167,7 +168,7 @@ fn build_table(section: &Section) -> Table {
 fn to_json(report: TrafficReply) -> TrafficJson {
     let key = |keyspace, bytes: &[u8]| KeyJson {
         keyspace,
-        key: key::to_display_string(bytes),
+        key: key::to_json_text(bytes),
         key_b64: crate::encoding::to_base64(bytes),
     };
     let clients = report.clients.into_iter().map(|it| ClientJson {

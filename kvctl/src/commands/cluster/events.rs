@@ -7,7 +7,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope, to_json_line, warn_incomplete};
+use crate::output::{self, CommandResult, Envelope, Names, to_json_line, warn_incomplete};
 use crate::poller::Poller;
 use crate::printable::escape_control_chars;
 use crate::time::{format_rfc3339, now_ms};
@@ -181,7 +181,7 @@ fn print_table(
         envelope: &Envelope::without_cluster("kvctl.events/v1", seen).with_truncation(is_truncated),
         heading: String::new(),
         table: table.with_optional_columns(&["SEEN BY"]),
-        names: Vec::new(),
+        names: Names::default(),
     };
     answer.print(settings)
 }

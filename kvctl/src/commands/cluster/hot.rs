@@ -9,7 +9,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Names};
 use proto::v1::{HotGroup, NodeState, NodeStats, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -20,12 +20,14 @@ use std::collections::BTreeSet;
 pub(crate) struct HotEntry {
     node: String,
     keyspace: String,
-    /// The key group's prefix, or null for a single key.
+    /// The key group's prefix. Null for a single key, and if the prefix is not UTF-8.
     group: Option<String>,
-    /// The key, or null for a key group.
+    /// The key. Null for a key group, and if the key is not UTF-8.
     key: Option<String>,
     /// The key or group prefix in base64.
     name_b64: String,
+    #[serde(skip)]
+    name: Vec<u8>,
     /// The fraction of the node's requests that are for this key or group.
     share_ratio: f64,
     requests_per_second: f64,
@@ -74,15 +76,15 @@ fn collect_hot_entries(node: &NodeView) -> Vec<HotEntry> {
         _ => return Vec::new(), // the node's last report is stale
     };
     let of = |(at, group): (usize, &HotGroup)| {
-        let name = key::to_display_string(&group.name);
-        let (group_name, key) =
-            if group.is_group { (Some(name), None) } else { (None, Some(name)) };
+        let name = key::to_json_text(&group.name);
+        let (group_name, key) = if group.is_group { (name, None) } else { (None, name) };
         HotEntry {
             node: node.name.clone(),
             keyspace: group.keyspace.clone(),
             group: group_name,
             key,
             name_b64: crate::encoding::to_base64(&group.name),
+            name: group.name.to_vec(),
             share_ratio: round_ratio(group.share_ratio),
             requests_per_second: (group.share_ratio * hot.requests_per_second).round(),
             limits: hot.limits && at == 0,
@@ -117,7 +119,7 @@ fn build_hot_key_table(hottest: &[HotEntry]) -> Table {
         table.add_row(vec![
             hot.node.as_str().into(),
             hot.keyspace.as_str().into(),
-            Cell::with_tone(hot.name(), tone),
+            Cell::from_key(&hot.name).recolor(tone),
             Cell::with_tone(format!("{:.0}%", hot.share_ratio * 100.0), tone),
             format!("{:.0}", hot.requests_per_second).into(),
         ]);
@@ -126,15 +128,8 @@ fn build_hot_key_table(hottest: &[HotEntry]) -> Table {
 }
 
 /// Returns the distinct names of the hot keys and key groups across all nodes.
-fn collect_distinct_names(hottest: &[HotEntry]) -> Vec<String> {
-    let names: BTreeSet<String> = hottest.iter().map(|hot| hot.name().to_owned()).collect();
-    names.into_iter().collect()
-}
-
-impl HotEntry {
-    fn name(&self) -> &str {
-        self.group.as_ref().or(self.key.as_ref()).map_or("", |name| name)
-    }
+fn collect_distinct_names(hottest: &[HotEntry]) -> Names {
+    BTreeSet::from_iter(hottest.iter().map(|hot| hot.name.clone())).into_iter().collect()
 }
 
 #[cfg(test)]
@@ -165,8 +160,8 @@ mod tests {
         };
         let entries = collect_hot_entries(&node("", Some(hot.clone())));
         assert_eq!(
-            (entries[0].name(), entries[0].share_ratio, entries[0].limits),
-            ("ann/", 0.71, true)
+            (entries[0].group.as_deref(), entries[0].share_ratio, entries[0].limits),
+            (Some("ann/"), 0.71, true)
         );
         assert_eq!(entries[0].requests_per_second, 714.0);
         assert_eq!(explain_missing_report(&node("", Some(hot.clone()))), None);

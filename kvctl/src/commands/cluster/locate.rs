@@ -19,7 +19,8 @@ use serde::Serialize;
 
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct KeyLocation {
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     /// The hash that identifies the key in the logs.
     key_hash: String,
@@ -116,7 +117,7 @@ fn build_key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> K
         fallback: node.fallback,
     });
     KeyLocation {
-        key: key::to_display_string(key),
+        key: key::to_json_text(key),
         key_b64: to_base64(key),
         key_hash: KeyHash::of(key).to_string(),
         keyspace: settings.keyspace.clone(),

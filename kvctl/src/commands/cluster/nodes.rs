@@ -13,7 +13,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, warn_incomplete};
+use crate::output::{CommandResult, Envelope, Names, warn_incomplete};
 use crate::printable::escape_control_chars;
 use proto::duration;
 use proto::format::{hex, share_percent, size};
@@ -69,7 +69,7 @@ pub(crate) async fn show(
         ),
         heading: String::new(),
         table: build_details_table(settings, view.observed_at_ms, node),
-        names: vec![node.name.clone()],
+        names: Names::one(node.name.clone()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)

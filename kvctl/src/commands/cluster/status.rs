@@ -16,7 +16,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
 use crate::output::table::{Table, Tone};
-use crate::output::{self, CommandResult, Envelope};
+use crate::output::{self, CommandResult, Envelope, Names};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::format::hex;
@@ -77,7 +77,9 @@ type SafetyByName = BTreeMap<String, NodeSafety>;
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = match settings.format {
-        Format::Table | Format::Wide | Format::Name => summary::fetch(connection).await?,
+        Format::Table | Format::Wide | Format::Name | Format::Name0 => {
+            summary::fetch(connection).await?
+        }
         _ => connection.fetch_view().await?,
     };
     let text = render(settings, connection, &view).await?;
@@ -109,10 +111,10 @@ pub(crate) async fn render(
             true => summary::build_zone_table(view),
             false => build_status_table(settings, view, &safety),
         },
-        names: vec![view.name.clone()],
+        names: Names::one(view.name.clone()),
     };
     let footer = if is_summary { summary::render_footer(settings, view) } else { String::new() };
-    Ok(answer.render(settings)? + &footer)
+    Ok(String::from_utf8_lossy_owned(answer.render(settings)?) + &footer)
 }
 
 /// Formats one line per region, if there are several.

@@ -29,7 +29,8 @@ pub(crate) use prefix::PrefixDeleteOutput;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct KeyAbsent {
     schema: &'static str,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     keyspace: String,
     /// Whether the key existed before the delete. Always false.
@@ -160,7 +161,7 @@ fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
     }
     let answer = KeyAbsent {
         schema: "kvctl.delete/v1",
-        key: key::to_display_string(key),
+        key: key::to_json_text(key),
         key_b64: crate::encoding::to_base64(key),
         keyspace: settings.keyspace.clone(),
         existed: false,

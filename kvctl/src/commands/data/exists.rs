@@ -14,7 +14,8 @@ use serde::Serialize;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct ExistsOutput {
     schema: &'static str,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     keyspace: String,
     coordinator: String,
@@ -33,7 +34,7 @@ pub(crate) async fn run(
     if settings.format.is_json() {
         let answer = ExistsOutput {
             schema: "kvctl.exists/v1",
-            key: key::to_display_string(&key),
+            key: key::to_json_text(&key),
             key_b64: crate::encoding::to_base64(&key),
             keyspace: settings.keyspace.clone(),
             siblings: reply.siblings.len(),

@@ -24,7 +24,8 @@ use std::path::Path;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct GetOutput {
     schema: &'static str,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     keyspace: String,
     coordinator: String,
@@ -231,7 +232,7 @@ async fn get_key(
     if print_answer {
         let answer = GetOutput {
             schema: "kvctl.get/v1",
-            key: key::to_display_string(key),
+            key: key::to_json_text(key),
             key_b64: crate::encoding::to_base64(key),
             keyspace: settings.keyspace.clone(),
             context: context::to_text(seen),

@@ -15,7 +15,8 @@ use serde::Serialize;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct IncrOutput {
     schema: &'static str,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     keyspace: String,
     /// The counter's new value, as a string because it can exceed the precision of JSON numbers.
@@ -48,7 +49,7 @@ pub(crate) async fn run(
     }
     let answer = IncrOutput {
         schema: "kvctl.incr/v1",
-        key: key::to_display_string(&key),
+        key: key::to_json_text(&key),
         key_b64: crate::encoding::to_base64(&key),
         keyspace: settings.keyspace.clone(),
         number: reply.number.to_string(),

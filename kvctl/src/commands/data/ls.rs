@@ -18,7 +18,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The text that follows the last key in JSON output.
-const JSON_END: &str = "\n  ]\n}\n";
+const JSON_END: &[u8] = b"\n  ]\n}\n";
 
 /// The default number of keys in a table on a terminal.
 const TABLE_ROWS: u32 = 100;
@@ -26,7 +26,8 @@ const TABLE_ROWS: u32 = 100;
 /// The JSON output of `ls` for one key.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct ListedKey {
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     context: String,
     values: Vec<ListedValue>,
@@ -50,7 +51,7 @@ struct ListedValue {
 impl ListedKey {
     pub(super) fn from_item(item: &ScanItem, keys_only: bool) -> Self {
         Self {
-            key: key::to_display_string(&item.key),
+            key: key::to_json_text(&item.key),
             key_b64: crate::encoding::to_base64(&item.key),
             context: context::to_text(&item.context),
             values: item
@@ -91,7 +92,7 @@ pub(crate) async fn run(
     if let Some(limit) = args.limit.or(default_limit(settings, TABLE_ROWS)) {
         let items = listing.collect(limit).await?;
         verify_checksums(&items, &args)?;
-        output::write(render(settings, &items, &args, listing.is_truncated())?.as_bytes())?;
+        output::write(&render(settings, &items, &args, listing.is_truncated())?)?;
     } else {
         print_all(settings, &mut listing, &args).await?;
     }
@@ -106,51 +107,58 @@ async fn print_all(
 ) -> Result<(), Failure> {
     let mut printed = 0;
     loop {
-        let page = match fetch_verified_page(listing, args).await {
-            Ok(Some(page)) if page.is_empty() => continue,
-            Ok(Some(page)) => page,
+        match print_next_page(settings, listing, args, printed).await {
+            Ok(Some(keys)) => printed += keys,
             Ok(None) => break,
-            Err(failure) if printed == 0 => return Err(failure),
+            Err(failure) if printed == 0 || failure.exit == Exit::BrokenPipe => {
+                return Err(failure);
+            }
             Err(mut failure) => {
                 failure.exit = Exit::Partial;
                 return Err(failure.state(format!("only the first {printed} keys were listed")));
             }
-        };
-        let text = render(settings, &page, args, false)?;
-        let (head, rows) = split_page(&text, settings.format);
-        let separator = if settings.format == Format::Json { "," } else { "" };
-        output::write([if printed == 0 { head } else { separator }, rows].concat().as_bytes())?;
-        printed += page.len();
+        }
     }
 
     if printed == 0 {
-        output::write(render(settings, &[], args, false)?.as_bytes())
+        output::write(&render(settings, &[], args, false)?)
     } else if settings.format == Format::Json {
-        output::write(JSON_END.as_bytes())
+        output::write(JSON_END)
     } else {
         Ok(())
     }
 }
 
+/// Prints the page that follows the first `printed` keys. Returns its number of keys, or `None` at the
+/// end of the listing.
+async fn print_next_page(
+    settings: &Settings,
+    listing: &mut Listing<'_>,
+    args: &LsArgs,
+    printed: usize,
+) -> Result<Option<usize>, Failure> {
+    let Some(page) = listing.next_page(PAGE).await? else { return Ok(None) };
+    verify_checksums(&page, args)?;
+    if !page.is_empty() {
+        let text = render(settings, &page, args, false)?;
+        let (head, rows) = split_page(&text, settings.format);
+        let separator: &[u8] = if settings.format == Format::Json { b"," } else { b"" };
+        output::write(&[if printed == 0 { head } else { separator }, rows].concat())?;
+    }
+    Ok(Some(page.len()))
+}
+
 /// Splits a rendered page into the text that precedes its first key, and the text of its keys.
-fn split_page(text: &str, format: Format) -> (&str, &str) {
+fn split_page(text: &[u8], format: Format) -> (&[u8], &[u8]) {
+    let find = |wanted: u8| text.iter().position(|byte| *byte == wanted);
     let (text, head_end) = match format {
-        Format::Jsonl | Format::Name => (text, None),
-        Format::Json => (text.trim_end_matches(JSON_END), text.find('[')),
+        Format::Jsonl | Format::Name | Format::Name0 => (text, None),
+        Format::Json => (text.strip_suffix(JSON_END).unwrap_or(text), find(b'[')),
         Format::Table | Format::Wide | Format::Tsv | Format::Raw | Format::Svg => {
-            (text, text.find('\n'))
+            (text, find(b'\n'))
         }
     };
     text.split_at(head_end.map_or(0, |index| index + 1))
-}
-
-async fn fetch_verified_page(
-    listing: &mut Listing<'_>,
-    args: &LsArgs,
-) -> Result<Option<Vec<ScanItem>>, Failure> {
-    let page = listing.next_page(PAGE).await?;
-    verify_checksums(page.as_deref().unwrap_or_default(), args)?;
-    Ok(page)
 }
 
 fn verify_checksums(items: &[ScanItem], args: &LsArgs) -> Result<(), Failure> {
@@ -165,7 +173,7 @@ fn render(
     found: &[ScanItem],
     args: &LsArgs,
     is_truncated: bool,
-) -> Result<String, Failure> {
+) -> Result<Vec<u8>, Failure> {
     let keys_only = args.keys_only;
     let columns: &[&str] = match keys_only {
         true => &["KEY", "SIZE", "WRITTEN"],
@@ -175,20 +183,20 @@ fn render(
     for item in found {
         for sibling in &item.siblings {
             let mut row = vec![
-                key::to_display_string(&item.key).into(),
+                Cell::from_key(&item.key),
                 proto::format::size(sibling.size).into(),
                 format_rfc3339(sibling.written_at_ms).into(),
             ];
             if !keys_only {
                 let preview = value::format_typed_preview(sibling);
-                row.push(Cell::abbreviated(&value::format_typed_value(sibling), preview));
+                row.push(Cell::from(preview).with_tsv_field(value::format_typed_value(sibling)));
             }
             table.add_row(row);
         }
     }
     let listed = found.iter().map(|item| ListedKey::from_item(item, keys_only));
     let answer = CommandResult {
-        names: found.iter().map(|item| key::to_display_string(&item.key)).collect(),
+        names: found.iter().map(|item| item.key.clone()).collect(),
         envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>())
             .with_truncation(is_truncated),
         heading: String::new(),

@@ -24,16 +24,14 @@ pub(crate) use change::SetChangeOutput;
 /// The JSON output for one member of a set.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Member {
-    member: String,
+    /// The member as text, or null if it is not UTF-8.
+    member: Option<String>,
     member_b64: String,
 }
 
 impl Member {
     fn from_bytes(member: &[u8]) -> Self {
-        Self {
-            member: key::to_display_string(member),
-            member_b64: crate::encoding::to_base64(member),
-        }
+        Self { member: key::to_json_text(member), member_b64: crate::encoding::to_base64(member) }
     }
 }
 
@@ -83,14 +81,14 @@ pub(crate) async fn list(
     }
     let listed: Vec<Member> = members.iter().map(|member| Member::from_bytes(member)).collect();
     let answer = CommandResult {
-        names: members.iter().map(|member| key::to_display_string(member)).collect(),
+        names: members.iter().map(|member| member.to_vec()).collect(),
         envelope: &Envelope::without_cluster("kvctl.smembers/v1", listed)
             .with_truncation(listing.is_truncated()),
         heading: String::new(),
         table: Table::new(&[]),
     };
     // Print no header, because a reader of the lines would mistake it for a member.
-    let format = if settings.format.is_json() { settings.format } else { Format::Name };
+    let format = if settings.format == Format::Table { Format::Name } else { settings.format };
     answer.print(&Settings { format, ..settings.clone() })?;
     listing.finish().await
 }

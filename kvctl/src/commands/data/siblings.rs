@@ -7,7 +7,7 @@ use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
-use crate::output::table::Table;
+use crate::output::table::{Cell, Table};
 use crate::output::{CommandResult, Envelope};
 use crate::time::format_rfc3339;
 use proto::v1::ScanItem;
@@ -21,8 +21,11 @@ const TABLE_ROWS: u32 = 1000;
 /// The JSON output for a key that has siblings.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Conflict {
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
+    #[serde(skip)]
+    exact_key: Vec<u8>,
     values: usize,
     bytes: String,
     /// The time at which the newest sibling was written, according to the clock of the node that
@@ -35,8 +38,9 @@ impl Conflict {
         let bytes: usize = item.siblings.iter().map(|sibling| sibling.value.len()).sum();
         let newest = item.siblings.iter().map(|sibling| sibling.written_at_ms).max();
         (item.siblings.len() > 1).then(|| Self {
-            key: key::to_display_string(&item.key),
+            key: key::to_json_text(&item.key),
             key_b64: crate::encoding::to_base64(&item.key),
+            exact_key: item.key.to_vec(),
             values: item.siblings.len(),
             bytes: bytes.to_string(),
             newest_at: format_rfc3339(newest.unwrap_or(0)),
@@ -66,14 +70,14 @@ pub(crate) async fn list(
     for conflict in &found {
         let bytes = conflict.bytes.parse().unwrap_or(0);
         table.add_row(vec![
-            conflict.key.as_str().into(),
+            Cell::from_key(&conflict.exact_key),
             conflict.values.to_string().into(),
             proto::format::size(bytes).into(),
             conflict.newest_at.as_str().into(),
         ]);
     }
     let answer = CommandResult {
-        names: found.iter().map(|conflict| conflict.key.clone()).collect(),
+        names: found.iter().map(|conflict| conflict.exact_key.clone()).collect(),
         envelope: &Envelope::without_cluster("kvctl.siblings.list/v1", found)
             .with_truncation(listing.is_truncated()),
         heading: String::new(),

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
 use kvd_client::cluster::Subscription;
-use proto::v1::{ScanItem, WatchReply, WatchRequest};
+use proto::v1::{ScanItem, Sibling, WatchReply, WatchRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::ops::ControlFlow;
@@ -156,16 +156,24 @@ impl Printer<'_> {
                 &WatchEvent { schema: "kvctl.watch/v1", event, item },
             );
         }
-        let mut line = format!("{:<6}", format!("{event:?}").to_lowercase());
+        let mut line = format!("{event:?}").to_lowercase();
         if let Some(item) = item {
-            line += &format!("  {}", key::to_display_string(&item.key));
+            line = format!("{line:<6}  {}", key::to_display_string(&item.key));
             for sibling in item.siblings.iter().filter(|_| !self.keys_only) {
-                line += &match value::is_text(&sibling.value) {
-                    true => format!("  {}", value::format_typed_preview(sibling)),
-                    false => format!("  ({}, binary)", proto::format::size(sibling.size)),
-                };
+                line += &format!("  {}", self.format_value(sibling));
             }
         }
-        output::write(format!("{}\n", line.trim_end()).as_bytes())
+        output::write(format!("{line}\n").as_bytes())
+    }
+
+    /// Returns a preview on a terminal, and the whole value for a program.
+    fn format_value(&self, sibling: &Sibling) -> String {
+        if !self.settings.is_on_screen {
+            value::format_typed_value(sibling)
+        } else if value::is_text(&sibling.value) {
+            value::format_typed_preview(sibling)
+        } else {
+            format!("({}, binary)", proto::format::size(sibling.size))
+        }
     }
 }

@@ -27,7 +27,8 @@ pub(crate) const TRIES_MAX: u32 = 100;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct WriteOutput {
     schema: &'static str,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     keyspace: String,
     coordinator: String,
@@ -242,7 +243,7 @@ pub(crate) fn print_write_result(
     if settings.format.is_json() {
         let answer = WriteOutput {
             schema,
-            key: key::to_display_string(key),
+            key: key::to_json_text(key),
             key_b64: crate::encoding::to_base64(key),
             keyspace: settings.keyspace.clone(),
             coordinator: reply.coordinator,

@@ -6,7 +6,7 @@ use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
-use crate::output::table::Table;
+use crate::output::table::{Cell, Table};
 use crate::output::{CommandResult, Envelope, print_note, warn_incomplete};
 use proto::token::KeyHash;
 use proto::v1::lost_key::State;
@@ -38,7 +38,8 @@ pub(crate) struct LostKeysJson {
 #[derive(Debug, JsonSchema, Serialize)]
 struct LostKeyJson {
     keyspace: String,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     /// The hash that identifies the key in the logs.
     key_hash: String,
@@ -89,18 +90,24 @@ pub(crate) async fn run(
 fn print_keys(settings: &Settings, reply: &ListLostKeysReply) -> Result<(), Failure> {
     let to_json = |lost: &LostKey| LostKeyJson {
         keyspace: lost.keyspace.clone(),
-        key: key::to_display_string(&lost.key),
+        key: key::to_json_text(&lost.key),
         key_b64: crate::encoding::to_base64(&lost.key),
         key_hash: KeyHash::of(&lost.key).to_string(),
         state: lost.state().as_str_name().to_lowercase(),
     };
     let keys = Vec::from_iter(reply.keys.iter().map(to_json));
     let mut table = Table::new(&["KEYSPACE", "KEY", "HASH", "STATE"]);
-    for lost in &keys {
-        let cells = [&lost.keyspace, &lost.key, &lost.key_hash, &lost.state];
-        table.add_row(cells.map(|cell| cell.as_str().into()).into());
+    for (lost, json) in reply.keys.iter().zip(&keys) {
+        let (keyspace, key) = (lost.keyspace.as_str().into(), Cell::from_key(&lost.key));
+        table.add_row(vec![
+            keyspace,
+            key,
+            json.key_hash.as_str().into(),
+            json.state.as_str().into(),
+        ]);
     }
-    let names = keys.iter().map(|lost| format!("{}/{}", lost.keyspace, lost.key)).collect();
+    let names = reply.keys.iter().map(|lost| [lost.keyspace.as_bytes(), b"/", &lost.key].concat());
+    let names = names.collect();
     let incomplete_nodes = reply.incomplete_nodes.clone();
     let data = LostKeysJson { keys, truncated: reply.truncated, incomplete_nodes };
     let envelope =

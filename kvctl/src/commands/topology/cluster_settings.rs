@@ -27,7 +27,7 @@ pub(crate) async fn show(settings: &Settings, connection: &Connection) -> Result
         table.add_row(vec![name.into(), value.into()]);
     }
     let answer = CommandResult {
-        names: rows.map(|(name, _)| name.to_owned()).to_vec(),
+        names: rows.map(|(name, _)| name.to_owned()).into_iter().collect(),
         envelope: &Envelope::from_view("kvctl.cluster.settings/v1", &view, values),
         heading: String::new(),
         table,

@@ -8,7 +8,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Names};
 use proto::v1::{Mode, QuorumMeaning, Scope};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -52,7 +52,7 @@ pub(crate) async fn run(
         envelope: &Envelope::from_view("kvctl.quorum.explain/v1", &view, data),
         heading: String::new(),
         table,
-        names: vec![keyspace.clone()],
+        names: Names::one(keyspace.clone()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)

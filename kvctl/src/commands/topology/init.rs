@@ -12,7 +12,7 @@ use crate::connection::{Connection, RetryPolicy, normalize_view};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, Names, print_note};
 use crate::poller::Poller;
 use futures_util::future::try_join_all;
 use proto::build::PROTOCOL_LEVEL_MIN;
@@ -68,7 +68,7 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
         envelope: &Envelope::from_view("kvctl.cluster.init/v1", &view, nodes),
         heading: format_cluster_header(&view),
         table: build_node_table(&settings, view.observed_at_ms, &view.nodes),
-        names: vec![view.name.clone()],
+        names: Names::one(view.name.clone()),
     };
     answer.print(&settings)?;
     Ok(Exit::Ok)

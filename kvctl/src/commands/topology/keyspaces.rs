@@ -16,7 +16,7 @@ use crate::keyspace::{
     max_value_bytes, mode_name,
 };
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, Names, print_note};
 use proto::duration;
 use proto::format::{last_backup, limits, rate, size};
 use proto::v1::change::Change as ChangeKind;
@@ -67,7 +67,7 @@ pub(crate) async fn show(
         ),
         heading: String::new(),
         table: build_keyspace_table(std::slice::from_ref(found), &usage, view.observed_at_ms),
-        names: vec![name.to_owned()],
+        names: Names::one(name.to_owned()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -133,7 +133,7 @@ fn print_created(settings: &Settings, created: &Keyspace) -> Result<Exit, Failur
         ),
         heading: String::new(),
         table: build_policy_table(created),
-        names: vec![created.name.clone()],
+        names: Names::one(created.name.clone()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)

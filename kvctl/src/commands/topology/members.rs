@@ -14,7 +14,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, Names, print_note};
 use crate::poller::Poller;
 use crate::time::{format_time_of_day, now_ms};
 use proto::duration;
@@ -327,7 +327,7 @@ fn print_drain_status(
     let mut table = Table::new(&["NODE", "DRAINING", "REQUESTS"]);
     let word = if draining { "yes" } else { "no" };
     table.add_row(vec![node.as_str().into(), word.into(), requests.to_string().into()]);
-    let names = vec![node.clone()];
+    let names = Names::one(node.clone());
     let data = DrainStatus { node, draining, requests };
     let envelope = &Envelope::from_view(schema, view, data);
     CommandResult { envelope, heading: String::new(), table, names }.print(settings)?;
@@ -511,7 +511,7 @@ fn print_wait_result(
     let mut table = Table::new(&["NODE", "STATE", "WAITED"]).with_tsv_name("STATE", "is");
     let state = describe_wait_condition(args.target);
     table.add_row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
-    let names = vec![args.node.clone()];
+    let names = Names::one(args.node.clone());
     let waited_ms = waited.as_millis() as u64;
     let data = WaitResult { node: args.node, target, waited_ms };
     let envelope = &Envelope::from_view("kvctl.nodes.wait/v1", view, data);

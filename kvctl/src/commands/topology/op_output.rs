@@ -5,7 +5,7 @@ use crate::commands::cluster::op_view::{self, OpJson};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope};
+use crate::output::{self, CommandResult, Envelope, Names};
 use crate::time::now_ms;
 use proto::duration;
 use proto::format::{size, size_progress};
@@ -32,7 +32,7 @@ pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Resu
         envelope: &Envelope::from_view(SCHEMA, view, OpJson::from_proto(op)),
         heading,
         table,
-        names: vec![op.id.clone()],
+        names: Names::one(op.id.clone()),
     };
     answer.print(settings)?;
     note.map_or(Ok(()), |note| output::write(format!("{note}\n").as_bytes()))

@@ -42,8 +42,10 @@ pub(crate) fn print(
             let nodes: Vec<&PlanNode> = summary.nodes.iter().collect();
             output::write(build_node_table(settings, &nodes).render_tsv().as_bytes())
         }
-        Format::Name if plan.digest.is_empty() => Ok(()), // an empty plan has no name
-        Format::Name => output::write(format!("{}\n", plan.short_name()).as_bytes()),
+        Format::Name | Format::Name0 if plan.digest.is_empty() => Ok(()), // an empty plan has no name
+        Format::Name | Format::Name0 => {
+            output::write(&output::Names::one(plan.short_name().to_owned()).render(settings)?)
+        }
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
             output::write(render(settings, plan, cluster, settings.stdout).as_bytes())
         }

@@ -12,7 +12,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope};
+use crate::output::{self, CommandResult, Envelope, Names};
 use crate::printable::escape_control_chars;
 use proto::format::counted;
 use proto::v1::change::Change as ChangeKind;
@@ -65,7 +65,7 @@ async fn run_show(settings: &Settings, connection: &Connection) -> Result<Exit, 
         envelope: &Envelope::from_view("kvctl.quorum.show/v1", &view, data),
         heading: String::new(),
         table,
-        names: vec![keyspace.clone()],
+        names: Names::one(keyspace.clone()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -98,7 +98,7 @@ async fn run_what_if(
         envelope: &Envelope::from_view("kvctl.quorum.what_if/v1", &view, data),
         heading: String::new(),
         table,
-        names: vec![keyspace.clone()],
+        names: Names::one(keyspace.clone()),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)

@@ -123,7 +123,7 @@ fn print_plan(settings: &Settings, plan: &Plan) -> Result<(), Failure> {
         envelope: &Envelope::without_cluster("kvctl.backup.prune/v1", &plan.decisions),
         heading: String::new(),
         table: build_table(plan),
-        names: plan.list_deleted(),
+        names: plan.list_deleted().into_iter().collect(),
     };
     answer.print(settings)
 }

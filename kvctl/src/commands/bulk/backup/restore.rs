@@ -33,7 +33,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::keyspace::mode_name;
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, Names, print_note};
 use crate::time::now_ms;
 use changes::Change;
 use compare::{Comparer, Comparison};
@@ -404,7 +404,7 @@ impl Restore<'_> {
             envelope: &Envelope::from_view("kvctl.backup.restore.dry_run/v1", view, previews),
             heading: String::new(),
             table: changes::build_table(compared.clone().map(|(it, changes)| (it.name(), changes))),
-            names: Vec::new(),
+            names: Names::default(),
         };
         answer.print(self.settings)?;
         for target in targets.iter().filter(|target| !target.exists) {

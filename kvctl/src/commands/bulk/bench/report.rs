@@ -14,7 +14,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Names};
 use crate::printable::escape_control_chars;
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
@@ -166,7 +166,7 @@ impl BenchResults {
         let answer = CommandResult {
             heading: self.format_heading(settings, args, &data),
             table: build_latency_table(&rows, seconds),
-            names: Vec::new(),
+            names: Names::default(),
             envelope: &Envelope::from_view("kvctl.bench/v1", view, data),
         };
         answer.print(settings)

@@ -15,7 +15,8 @@ use serde::Serialize;
 pub(crate) struct FailedKey {
     /// The error code, such as `SIBLINGS`.
     error: &'static str,
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
     /// The key's line number in the source, if the source is a text file.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -31,7 +32,7 @@ impl FailedKey {
     pub(crate) fn new(key: &[u8], failure: &Failure) -> Self {
         Self {
             error: failure.code(),
-            key: key::to_display_string(key),
+            key: key::to_json_text(key),
             key_b64: crate::encoding::to_base64(key),
             line: None,
             file: None,

@@ -217,7 +217,7 @@ impl FailureGroup {
         let mut lines = vec![format!("this error affects {}:", counted(self.count, "key"))];
         lines.extend(format_examples(&self.examples, self.count));
         let examples = self.examples.iter().map(
-            |key| json!({ "key": key::to_display_string(key), "key_b64": crate::encoding::to_base64(key) }),
+            |key| json!({ "key": key::to_json_text(key), "key_b64": crate::encoding::to_base64(key) }),
         );
         self.first
             .lines(lines)

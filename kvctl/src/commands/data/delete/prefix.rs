@@ -26,7 +26,8 @@ const PAGE_KEYS_MAX: u32 = 1024;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct PrefixDeleteOutput {
     schema: &'static str,
-    prefix: String,
+    /// The prefix as text, or null if it is not UTF-8.
+    prefix: Option<String>,
     prefix_b64: String,
     keyspace: String,
     dry_run: bool,
@@ -48,7 +49,8 @@ pub(crate) struct PrefixDeleteOutput {
 
 #[derive(Debug, JsonSchema, Serialize)]
 struct ExampleKey {
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
 }
 
@@ -96,7 +98,7 @@ pub(super) async fn run(
     };
     let result = PrefixDeleteOutput {
         schema: "kvctl.delete.prefix/v1",
-        prefix: shown,
+        prefix: key::to_json_text(&prefix),
         prefix_b64: crate::encoding::to_base64(&prefix),
         keyspace: settings.keyspace.clone(),
         dry_run: args.dry_run,
@@ -183,6 +185,6 @@ impl PrefixDeleteOutput {
 
 impl ExampleKey {
     fn new(key: &[u8]) -> Self {
-        Self { key: key::to_display_string(key), key_b64: crate::encoding::to_base64(key) }
+        Self { key: key::to_json_text(key), key_b64: crate::encoding::to_base64(key) }
     }
 }

@@ -29,7 +29,8 @@ const SHOWN_MAX: usize = 10;
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct SetChangeOutput {
     schema: &'static str,
-    set: String,
+    /// The set's name as text, or null if it is not UTF-8.
+    set: Option<String>,
     set_b64: String,
     keyspace: String,
     /// Number of members processed, including members that were already present (for `sadd`) or
@@ -172,7 +173,7 @@ impl SetChange<'_> {
         };
         let changed = SetChangeOutput {
             schema,
-            set: key::to_display_string(self.set.name()),
+            set: key::to_json_text(self.set.name()),
             set_b64: crate::encoding::to_base64(self.set.name()),
             keyspace: self.settings.keyspace.clone(),
             members,
@@ -223,7 +224,7 @@ impl FailureGroups {
             let members: Vec<Member> = members.collect();
             let failure = failure.field("members", json!(members));
             let failure = if members.len() > 1 {
-                failure.lines(list_failed_members(&members))
+                failure.lines(list_failed_members(set, &keys))
             } else {
                 failure
             };
@@ -235,9 +236,9 @@ impl FailureGroups {
 
 /// Formats one line for each of the first `SHOWN_MAX` set members that could not be added or
 /// removed.
-fn list_failed_members(members: &[Member]) -> Vec<String> {
+fn list_failed_members(set: &Set, members: &[Bytes]) -> Vec<String> {
     let mut lines = vec![format!("{} members failed with this error:", members.len())];
-    lines.extend(members.iter().take(SHOWN_MAX).map(|it| it.member.clone()));
+    lines.extend(members.iter().take(SHOWN_MAX).map(|key| key::to_display_string(set.member(key))));
     if members.len() > SHOWN_MAX {
         lines.push(format!("and {} more; use -o json to list all", members.len() - SHOWN_MAX));
     }

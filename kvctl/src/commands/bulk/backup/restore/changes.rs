@@ -90,7 +90,8 @@ struct ChangeJson {
 
 #[derive(Debug, JsonSchema, Serialize)]
 struct ExampleJson {
-    key: String,
+    /// The key as text, or null if it is not UTF-8.
+    key: Option<String>,
     key_b64: String,
 }
 
@@ -165,7 +166,7 @@ impl Changes {
         warnings: Vec<String>,
     ) -> RestorePreview {
         let example = |key: &Vec<u8>| ExampleJson {
-            key: key::to_display_string(key),
+            key: key::to_json_text(key),
             key_b64: crate::encoding::to_base64(key),
         };
         let changes = Change::ALL.map(|(change, name)| ChangeJson {
