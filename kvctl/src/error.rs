@@ -168,6 +168,12 @@ impl Failure {
         failure
     }
 
+    /// Prefixes the description with the number of the input line that caused the failure.
+    pub(crate) fn at_line(mut self, line: u64) -> Self {
+        self.message.what.insert_str(0, &format!("line {line}: "));
+        self
+    }
+
     /// Sets the text that explains the cause of the failure.
     pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
         self.message.why = why.into();

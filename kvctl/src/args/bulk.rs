@@ -11,8 +11,9 @@ FILE can be in the format that dump prints: JSON lines, or a JSON array, of
 {\"key_b64\":…,\"value_b64\":…,\"context\":…}. Use \"key\" and \"value\" instead for plain text;
 \"context\" is optional.
 
-FILE can also be a CSV or TSV table whose first line names the columns. Select the key column with
---key and the value column with --value. Without --value, each value is the whole row as JSON.
+FILE can also be a CSV or TSV table. Its first line names the columns, unless you pass --columns.
+Select the key column with --key and the value column with --value. Without --value, each value is
+the whole row as JSON.
 
 With --from, FILE is an export from etcd, Consul or DynamoDB. Any input file may be compressed with
 gzip.
@@ -45,6 +46,14 @@ pub(crate) struct LoadArgs {
     /// Column or JSON field that contains the values [default: the whole row as JSON]
     #[arg(long, value_name = "COLUMN", requires = "key", conflicts_with = "tree")]
     pub value: Option<String>,
+    /// Header line for a table that has none, with the table's delimiter between the names. Write a
+    /// tab as \t
+    #[arg(long, value_name = "NAMES", requires = "key", conflicts_with_all = ["from", "literal", "tree"])]
+    pub columns: Option<String>,
+    /// Meaning of quotes and backslashes in a table. By default, the table is read as CSV, and the
+    /// load stops at a row that another dialect would read differently
+    #[arg(long, value_enum, requires = "key", conflicts_with_all = ["from", "literal", "tree"])]
+    pub dialect: Option<Dialect>,
     /// Decode FILE as an export from this store
     #[arg(long, value_enum, value_name = "STORE", conflicts_with = "tree")]
     pub from: Option<ExportFormat>,
@@ -90,6 +99,19 @@ pub(crate) struct LoadArgs {
     pub integers: IntegerOptions,
     #[command(flatten)]
     pub quorum: WriteQuorum,
+}
+
+/// The meaning of quotes and backslashes in a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Dialect {
+    /// Quoted fields, in which a quote is doubled, as written by spreadsheets
+    Csv,
+    /// Backslash escapes and no quoting, as written by `-o tsv`, PostgreSQL's COPY and `mysql -B`
+    Escaped,
+    /// No quoting or escapes, as written by the list and tabs modes of sqlite3
+    Plain,
+    /// Quoted fields and backslash escapes, as written by COPY in cqlsh
+    Cqlsh,
 }
 
 /// A check of `load` that `--force` can override.

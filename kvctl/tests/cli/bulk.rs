@@ -137,7 +137,7 @@ fn csv_load_uses_selected_key_and_value_columns() {
     std::fs::write(path, "\u{feff}id;name\r\n7;\"Ann; \"\"A\"\"\"\r\n8;Bo\r\n;\r\n").unwrap();
     let refused = run_kvctl(at, &["load", path]);
     assert_failure(&refused, 2);
-    assert!(as_utf8(&refused.stderr).contains(&format!("kvctl load '{path}' --key id\n")));
+    assert!(as_utf8(&refused.stderr).contains("its first line has these fields: id, name\n"));
     assert_exit(&run_kvctl(at, &["load", path, "--key", "id", "--value", "name"]), 0);
     assert_eq!(as_utf8(&run_kvctl(at, &["get", "7"]).stdout), "Ann; \"A\"");
     assert_exit(&run_kvctl(at, &["load", path, "--key", "id"]), 0);

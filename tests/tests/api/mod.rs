@@ -41,6 +41,7 @@ mod rust_library;
 mod secrets;
 mod sets;
 mod signals;
+mod table_dialects;
 mod tls;
 mod tokens;
 mod traffic;

@@ -1,6 +1,7 @@
 //! `load`: imports values from JSON, a table, a directory tree, Redis or another store's export.
 
 mod batcher;
+mod dialect;
 mod expiry;
 mod export;
 mod input;
@@ -10,14 +11,15 @@ mod loader;
 mod options;
 mod ordering;
 mod outcome;
-mod padding;
 mod preview;
 mod puts;
 mod queues;
+mod quoting;
 mod reader;
 mod redis;
 mod repeats;
 mod report;
+mod rows;
 mod source;
 mod table;
 mod target;

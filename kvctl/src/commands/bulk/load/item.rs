@@ -1,6 +1,7 @@
 //! The unit of work of `kvctl load`: a key, its values and its location in the input.
 
 use super::expiry::Expiry;
+use crate::args::Dialect;
 use crate::commands::bulk::tree::TreeFile;
 use crate::error::Failure;
 use crate::value::SENDABLE_BYTES_MAX;
@@ -72,10 +73,13 @@ pub(crate) enum SourcePosition {
 
 /// Names of the table columns or JSON fields that contain the key and the value. If no value column
 /// is specified, the whole row is stored as the value.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Columns {
     pub key: String,
     pub value: Option<String>,
+    /// The header line of a table that has none.
+    pub header: Option<String>,
+    pub dialect: Option<Dialect>,
 }
 
 impl Columns {
@@ -88,6 +92,6 @@ impl Columns {
                 .why("--key and --value each require a column name")
                 .state("nothing was loaded"));
         }
-        Ok(Self { key, value })
+        Ok(Self { key, value, ..Self::default() })
     }
 }

@@ -2,12 +2,13 @@
 
 use super::expiry::Expiry;
 use super::export::{self, reject_if_export};
-use super::input::{STDIN, decode_input, empty_input_error, open_input};
+use super::input::{decode_input, empty_input_error, open_input};
 use super::item::{
     Columns, ItemValues, Items, LoadItem, LoadValue, SourcePosition, TEXT_BYTES_MAX,
 };
 use super::json::{ObjectReader, ObjectText};
-use super::table::{TableReader, parse_declared_separator, parse_header_columns};
+use super::rows::{parse_declared_separator, parse_header_columns};
+use super::table::TableReader;
 use crate::args::{LoadArgs, LoadCheck};
 use crate::commands::bulk::tree::{self, TreeFile};
 use crate::encoding::from_base64;
@@ -59,6 +60,8 @@ pub(super) fn open_source(args: &LoadArgs) -> Result<Source, Failure> {
     }
     let path = args.file.as_deref().unwrap_or(Path::new("-"));
     let columns = args.key.clone().map(|key| Columns::new(key, args.value.clone())).transpose()?;
+    let (header, dialect) = (args.columns.clone(), args.dialect);
+    let columns = columns.map(|columns| Columns { header, dialect, ..columns });
     let input = open_input(path)?;
     let (items, is_as_long) = parse_items(&input.name, input.reader, columns, args.literal)?;
     Ok(Source { items, total: input.length.filter(|_| is_as_long) })
@@ -134,7 +137,8 @@ fn parse_items(
         return Err(Failure::usage(format!("{name} is a spreadsheet workbook or an archive"))
             .why("export the sheet as CSV to load it"));
     }
-    let is_json = looks_like_json(&first);
+    let is_table = |columns: &Columns| columns.header.is_some() || columns.dialect.is_some();
+    let is_json = looks_like_json(&first) && !columns.as_ref().is_some_and(is_table);
     if !is_json && columns.is_none() {
         // Stray output before the first object invalidates only its own line.
         let second = read_non_blank_line(&mut text.reader, &mut head).map_err(unusable)?;
@@ -184,12 +188,15 @@ fn looks_like_json(line: &[u8]) -> bool {
     }
 }
 
+/// Suggests no command, because it would drop the first row if that row is not a header.
 fn missing_key_column_error(name: &str, names: &[String]) -> Failure {
-    let source = if name == STDIN { "-".to_owned() } else { quoted(name) };
     Failure::usage(format!("{name} is a table; use --key to select the key column"))
-        .why(format!("available columns: {}", names.join(", ")))
+        .why(format!("its first line has these fields: {}", names.join(", ")))
         .state("nothing was loaded")
-        .advice(format!("kvctl load {source} --key {}", quoted(&names[0])))
+        .advice(
+            "if that line is a header, pass one of its fields to --key\n\
+             if it is data, first name the columns with --columns, such as --columns id,name --key id",
+        )
 }
 
 /// An iterator over the keys of a JSON source.
@@ -573,7 +580,11 @@ mod tests {
     #[test]
     fn custom_objects_are_loaded_by_field_name() {
         let columns = |value: Option<&str>| {
-            Some(Columns { key: "id".to_owned(), value: value.map(str::to_owned) })
+            Some(Columns {
+                key: "id".to_owned(),
+                value: value.map(str::to_owned),
+                ..Columns::default()
+            })
         };
         let text = r#"[{"id": 1, "name": "Ann"}, {"id": 2, "name": null}, {"name": "Bo"}]"#;
         assert_eq!(
@@ -594,8 +605,7 @@ mod tests {
             let explained = serde_json::to_value(failure.details()).unwrap();
             explained["try"].as_str().unwrap().to_owned()
         };
-        assert_eq!(refused(b"sep=;\nid no;name\n1;Ann\n"), "kvctl load 'my file' --key 'id no'");
-        assert_eq!(refused(b"id,name\n1,Ann\n"), "kvctl load 'my file' --key id");
+        assert_eq!(refused(b"1,Ann\n2,Bo\n"), "", "the first row may not be a header");
         assert_eq!(refused(ZSTD_MAGIC), "zstd -dc 'my file' | kvctl load -");
         assert_eq!(refused(b"PK\x03\x04"), "");
     }

@@ -1,18 +1,16 @@
-//! Reads delimited tables with a header row, as exported by spreadsheets.
+//! Converts the rows of a delimited table to keys and values.
 
-use super::item::{Columns, ItemValues, LoadItem, SourcePosition, TEXT_BYTES_MAX};
-use super::padding::PaddingFilter;
+use super::dialect::{AmbiguityCheck, DIALECT_ADVICE, may_be_unquoted};
+use super::item::{Columns, ItemValues, LoadItem, SourcePosition};
+use super::quoting::{Quoting, classify_quoting};
+use super::rows::{Row, RowReader, find_columns, normalize_column_name};
+use crate::args::Dialect;
 use crate::error::Failure;
-use crate::key;
+use crate::{key, tsv};
 use bytes::Bytes;
-use csv_core::ReadRecordResult;
 use proto::format::counted;
 use serde::Serializer;
-use std::io::{self, BufRead, Read};
-
-/// The supported column separators. Semicolons are common in locales that use a decimal comma. The
-/// reader picks the separator that splits the header row into the requested columns.
-const SEPARATORS: [u8; 4] = *b",;\t|";
+use std::io::{self, BufRead};
 
 /// An iterator that yields the rows of a table as keys and values.
 pub(super) struct TableReader<R> {
@@ -21,15 +19,19 @@ pub(super) struct TableReader<R> {
     key: usize,
     /// Index of the value column. If `None`, the value is the whole row as a JSON object.
     value: Option<usize>,
+    ambiguity: AmbiguityCheck,
+    /// Whether a surplus separator may be part of a value, even if only empty fields follow it.
+    may_be_unquoted: bool,
+    /// Whether any row has been returned.
+    has_started: bool,
+    has_supplied_header: bool,
 }
 
 impl<R: BufRead> TableReader<R> {
     /// Creates a reader and parses the header row.
     pub(super) fn new(source: R, columns: &Columns) -> Result<Self, Failure> {
-        let mut rows = RowReader::new(source);
         let unreadable = |error: io::Error| Failure::usage(format!("line 1: {error}"));
-        rows.detect_format(columns).map_err(unreadable)?;
-        rows.detect_padding().map_err(unreadable)?;
+        let mut rows = RowReader::open(source, columns).map_err(unreadable)?;
         let first = rows.next().map_err(unreadable)?.unwrap_or_default();
         let names: Vec<String> = first.fields().map(normalize_column_name).collect();
         let find = |wanted: &str| {
@@ -56,12 +58,73 @@ impl<R: BufRead> TableReader<R> {
                 .filter(|name| !name.is_empty())
                 .try_for_each(|name| find(name).map(drop))?;
         }
-        Ok(Self { rows, names, key, value })
+        let loaded = value.map_or_else(|| (0..names.len()).collect(), |value| vec![key, value]);
+        let ambiguity = AmbiguityCheck::new(&first.source, rows.separator, names.len(), loaded);
+        let may_be_unquoted = match rows.dialect {
+            Some(dialect) => matches!(dialect, Dialect::Plain | Dialect::Escaped),
+            None => may_be_unquoted(&first.source, rows.separator),
+        };
+        let has_supplied_header = columns.header.is_some();
+        Ok(Self {
+            rows,
+            names,
+            key,
+            value,
+            ambiguity,
+            may_be_unquoted,
+            has_started: false,
+            has_supplied_header,
+        })
+    }
+
+    /// Returns the next row. After an error, the boundaries of the remaining rows are unknown.
+    fn read_row(&mut self) -> Result<Option<Row>, Failure> {
+        let dialect_error = |reason: &str| Failure::usage(reason).advice(DIALECT_ADVICE);
+        let row = self.rows.next().map_err(|error| dialect_error(&error.to_string()))?;
+        let Some(row) = row else { return Ok(None) };
+        let dialect = self.rows.dialect;
+        if !matches!(dialect, Some(Dialect::Plain | Dialect::Escaped))
+            && row.source.contains(&b'"')
+            && classify_quoting(&row.source, self.rows.separator) == Quoting::Malformed
+        {
+            return Err(dialect_error("text follows the closing quote of a field"));
+        }
+        if dialect.is_none()
+            && let Some(reason) =
+                self.ambiguity.find_ambiguity(&row.source, &Vec::from_iter(row.fields()))
+        {
+            return Err(dialect_error(reason));
+        }
+        if self.has_supplied_header
+            && !self.has_started
+            && row.fields().map(normalize_column_name).eq(self.names.iter().cloned())
+        {
+            return Err(Failure::usage("the table already has a header").advice("omit --columns"));
+        }
+        Ok(Some(row))
+    }
+
+    /// Returns the bytes that a field represents.
+    fn decode_field(&self, field: &[u8]) -> Result<Vec<u8>, Failure> {
+        if str::from_utf8(field).is_err() {
+            return Err(encoding_error(field));
+        }
+        if !matches!(self.rows.dialect, Some(Dialect::Escaped | Dialect::Cqlsh)) {
+            return Ok(field.to_vec());
+        }
+        tsv::unescape(field).ok_or_else(|| {
+            let why = match field {
+                br"\N" => "a null cannot be loaded",
+                [b'\\', b'(', ..] => "a Redis collection can be loaded only from a dump",
+                _ => "in this dialect, a literal backslash must be doubled",
+            };
+            Failure::usage(format!("{} has an invalid escape", quote_field(field))).why(why)
+        })
     }
 
     fn extract_key_and_value(&self, row: &Row) -> Result<(Bytes, Bytes), Failure> {
         let line_error = |message: String| Failure::usage(format!("line {}: {message}", row.line));
-        let fields: Vec<&[u8]> = row.fields().collect();
+        let (fields, separator) = (Vec::from_iter(row.fields()), self.rows.separator as char);
         let named = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
         if fields.len() < named {
             let begin = quote_field(fields[0]);
@@ -70,33 +133,35 @@ impl<R: BufRead> TableReader<R> {
             let message =
                 format!("found {there}, but the table has {wanted}; the first field is {begin}");
             return Err(
-                line_error(message).why("a field that contains a line break must be quoted")
+                line_error(message).why(format!("the delimiter is not {separator:?}, or a field contains a line break that is not quoted or escaped"))
             );
         }
         let unnamed = |at: usize| self.names.get(at).is_none_or(String::is_empty);
-        let stray = (0..fields.len()).find(|at| unnamed(*at) && !is_blank(fields[*at]));
+        let stray = (0..fields.len()).find(|at| {
+            let is_surplus = self.may_be_unquoted && *at >= self.names.len();
+            is_surplus || (unnamed(*at) && !is_blank(fields[*at]))
+        });
         if let Some(at) = stray {
             let message =
                 format!("{} is in column {}, which has no name", quote_field(fields[at]), at + 1);
-            let separator = self.rows.separator as char;
             return Err(line_error(message)
-                .why(format!("a field that contains {separator:?} must be quoted")));
+                .why(format!("a field that contains {separator:?} must be quoted or escaped")));
         }
-        let text = |at: usize| {
+        let decode = |at: usize| {
             // A row may omit trailing unnamed columns.
             let field = fields.get(at).copied().unwrap_or_default();
-            std::str::from_utf8(field).map_err(|_| {
-                line_error(format!("{} is not UTF-8", quote_field(field)))
-                    .why("save the table as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8")
-            })
+            self.decode_field(field).map_err(|failure| failure.at_line(row.line))
         };
-        let key = text(self.key)?;
-        let key = key::validate(key.into()).map_err(|failure| line_error(failure.to_string()))?;
+        let key = key::validate(decode(self.key)?).map_err(|failure| failure.at_line(row.line))?;
         if let Some(at) = self.value {
-            return Ok((key, text(at)?.to_owned().into()));
+            return Ok((key, decode(at)?.into()));
         }
+        let text = |at: usize| {
+            String::from_utf8(decode(at)?)
+                .map_err(|error| encoding_error(error.as_bytes()).at_line(row.line))
+        };
         let columns = (0..fields.len()).filter(|at| !unnamed(*at));
-        let columns: Vec<(&String, &str)> =
+        let columns: Vec<(&String, String)> =
             columns.map(|at| Ok((&self.names[at], text(at)?))).collect::<Result<_, Failure>>()?;
         let mut json = Vec::new();
         serde_json::Serializer::new(&mut json)
@@ -111,15 +176,18 @@ impl<R: BufRead> Iterator for TableReader<R> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let row = match self.rows.next() {
+            let row = match self.read_row() {
                 Ok(row) => row?,
-                Err(error) => {
-                    let message = format!("line {}: {error}", self.rows.row_start_line);
-                    return Some(Err(
-                        Failure::usage(message).state("all earlier lines were loaded")
-                    ));
+                Err(failure) => {
+                    let state = if self.has_started {
+                        "all earlier lines were loaded"
+                    } else {
+                        "nothing was loaded"
+                    };
+                    return Some(Err(failure.at_line(self.rows.row_start_line).state(state)));
                 }
             };
+            self.has_started = true;
             // Spreadsheets export blank rows that once had content.
             if row.fields().all(is_blank) {
                 continue;
@@ -129,7 +197,7 @@ impl<R: BufRead> Iterator for TableReader<R> {
                 Err(failure) => (Bytes::new(), ItemValues::Invalid(failure)),
             };
             let place = SourcePosition::Line(row.line);
-            let (is_all, source_bytes) = (true, row.length);
+            let (is_all, source_bytes) = (true, row.source.len() as u64);
             return Some(Ok(LoadItem {
                 key,
                 values,
@@ -143,50 +211,16 @@ impl<R: BufRead> Iterator for TableReader<R> {
     }
 }
 
-/// Returns the column names in a table's header line.
-pub(super) fn parse_header_columns(line: &[u8]) -> Vec<String> {
-    let split = SEPARATORS.map(|separator| split_column_names(line, separator));
-    split.into_iter().max_by_key(Vec::len).unwrap_or_default()
-}
-
-/// Parses the optional `sep=;` line that Excel allows before the header row. Returns the column
-/// separator that the line declares.
-pub(super) fn parse_declared_separator(line: &[u8]) -> Option<u8> {
-    match line.trim_ascii_end() {
-        [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator] => Some(*separator),
-        _ => None,
-    }
-}
-
-fn split_column_names(line: &[u8], separator: u8) -> Vec<String> {
-    let mut rows = RowReader::new(line);
-    rows.set_separator(separator);
-    let row = rows.next().ok().flatten().unwrap_or_default();
-    row.fields().map(normalize_column_name).collect()
-}
-
-/// Returns the indexes of the columns named `wanted`. Case is ignored unless a name matches
-/// exactly.
-fn find_columns(names: &[String], wanted: &str) -> Vec<usize> {
-    let (has_exact_match, lowercase) = (names.iter().any(|it| it == wanted), wanted.to_lowercase());
-    let matches = |name: &String| match has_exact_match {
-        true => name == wanted,
-        false => name.to_lowercase() == lowercase,
-    };
-    (0..names.len()).filter(|at| matches(&names[*at])).collect()
-}
-
-/// Normalizes the whitespace in a column name and removes byte order marks.
-fn normalize_column_name(field: &[u8]) -> String {
-    let text = String::from_utf8_lossy(field);
-    let words: Vec<&str> = text.split(|c: char| c.is_whitespace() || c == '\u{feff}').collect();
-    words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
-}
-
 fn header_error(first: &Row, message: &str, names: &[String]) -> Failure {
     Failure::usage(format!("line {} {message}", first.line.max(1)))
         .why(format!("the first line must name the columns; found: {}", names.join(", ")))
         .state("nothing was loaded")
+        .advice("if the table has no header, name its columns with --columns")
+}
+
+fn encoding_error(field: &[u8]) -> Failure {
+    Failure::usage(format!("{} is not UTF-8", quote_field(field)))
+        .why("save the table as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8")
 }
 
 fn is_blank(field: &[u8]) -> bool {
@@ -201,177 +235,9 @@ fn quote_field(field: &[u8]) -> String {
     format!("\"{}{more}\"", key::to_display_string(start))
 }
 
-/// A table row, stored as one buffer of concatenated fields plus the end offset of each field.
-#[derive(Debug, Default)]
-struct Row {
-    line: u64,
-    text: Vec<u8>,
-    ends: Vec<usize>,
-    /// The row's length in the source, in bytes.
-    length: u64,
-}
-
-impl Row {
-    fn fields(&self) -> impl Iterator<Item = &[u8]> {
-        let starts = [0].into_iter().chain(self.ends.iter().copied());
-        starts.zip(&self.ends).map(|(start, end)| &self.text[start..*end])
-    }
-}
-
-/// A reader that splits delimited text into rows and tracks line numbers. The reader reports an
-/// unclosed quote as an error instead of treating the rest of the input as a single field.
-struct RowReader<R> {
-    source: R,
-    parser: csv_core::Reader,
-    separator: u8,
-    /// Removes the spaces after separators, if the header shows that the table is written that way.
-    padding: Option<PaddingFilter>,
-    /// The line terminator.
-    newline: u8,
-    /// The most recently read line. Its first `used` bytes have already been consumed.
-    text: Vec<u8>,
-    used: usize,
-    line: u64,
-    /// The line number on which the most recently read row starts.
-    row_start_line: u64,
-}
-
-impl<R: BufRead> RowReader<R> {
-    fn new(source: R) -> Self {
-        Self {
-            source,
-            parser: csv_core::Reader::new(),
-            separator: b',',
-            padding: None,
-            newline: b'\n',
-            text: Vec::new(),
-            used: 0,
-            line: 0,
-            row_start_line: 1,
-        }
-    }
-
-    fn set_separator(&mut self, separator: u8) {
-        self.separator = separator;
-        self.parser = csv_core::ReaderBuilder::new().delimiter(separator).build();
-    }
-
-    /// Detects the line terminator and the column separator from the first line.
-    fn detect_format(&mut self, columns: &Columns) -> io::Result<()> {
-        let head = self.source.fill_buf()?;
-        // Classic Mac OS files end lines with a carriage return only.
-        if head.contains(&b'\r') && !head.contains(&b'\n') {
-            self.newline = b'\r';
-        }
-        while self.text[self.used..].trim_ascii().is_empty() && self.read_next_line()? {}
-        // Excel can declare the separator explicitly.
-        if let Some(separator) = parse_declared_separator(&self.text) {
-            self.used = self.text.len();
-            self.set_separator(separator);
-            return Ok(());
-        }
-        let wanted = [Some(&columns.key), columns.value.as_ref()];
-        let wanted: Vec<String> = wanted
-            .into_iter()
-            .flatten()
-            .map(|text| normalize_column_name(text.as_bytes()))
-            .collect();
-        let rank = |separator: &u8| {
-            let names = split_column_names(&self.text, *separator);
-            (
-                wanted.iter().filter(|name| !find_columns(&names, name).is_empty()).count(),
-                names.len(),
-            )
-        };
-        // Reverse so that the first separator wins a tie, because `max_by_key` returns the last.
-        let separator = SEPARATORS.iter().rev().max_by_key(|separator| rank(separator)).copied();
-        self.set_separator(separator.unwrap_or(b','));
-        Ok(())
-    }
-
-    /// Enables the padding filter if the header has a space after every separator, as in `name, id`.
-    fn detect_padding(&mut self) -> io::Result<()> {
-        while self.text[self.used..].trim_ascii().is_empty() && self.read_next_line()? {}
-        let mut filter = PaddingFilter::new(self.separator);
-        let mut header = self.text[self.used..].to_vec();
-        filter.apply(&mut header);
-        // An isolated space is more likely a typo than a convention that the rows follow.
-        let mut names = self.text[self.used..].split(|byte| *byte == self.separator).skip(1);
-        let is_uniform = names.all(|name| name.starts_with(b" ") && !name.trim_ascii().is_empty());
-        if is_uniform && self.used + header.len() < self.text.len() {
-            (self.text, self.used, self.padding) = (header, 0, Some(filter));
-        }
-        Ok(())
-    }
-
-    /// Returns the next row, or `None` at the end of the input.
-    fn next(&mut self) -> io::Result<Option<Row>> {
-        let mut row = Row::default();
-        let (mut length, mut fields) = (0, 0);
-        loop {
-            if self.used == self.text.len() && !self.read_next_line()? {
-                if row.line == 0 {
-                    return Ok(None);
-                }
-                return Err(io::Error::other("the quote opened on this line is never closed"));
-            }
-            if row.line == 0 {
-                let rest = &self.text[self.used..];
-                let breaks = rest.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
-                self.used += breaks;
-                if self.used == self.text.len() {
-                    continue;
-                }
-                (row.line, self.row_start_line) = (self.line, self.line);
-            }
-            let rest = &self.text[self.used..];
-            row.text.resize(length + rest.len() + 1, 0);
-            let separators = rest.iter().filter(|byte| **byte == self.separator).count();
-            row.ends.resize(fields + separators + 2, 0);
-            let (result, read, written, ended) =
-                self.parser.read_record(rest, &mut row.text[length..], &mut row.ends[fields..]);
-            self.used += read;
-            row.length += read as u64;
-            (length, fields) = (length + written, fields + ended);
-            if result == ReadRecordResult::Record {
-                row.text.truncate(length);
-                row.ends.truncate(fields);
-                return Ok(Some(row));
-            }
-            if length > TEXT_BYTES_MAX {
-                return Err(io::Error::other(
-                    "the row exceeds the maximum value size; check for an unclosed quote",
-                ));
-            }
-        }
-    }
-
-    /// Reads the next line. Returns false at the end of the input.
-    fn read_next_line(&mut self) -> io::Result<bool> {
-        self.text.clear();
-        self.used = 0;
-        let limit = TEXT_BYTES_MAX as u64 + 1;
-        (&mut self.source).take(limit).read_until(self.newline, &mut self.text)?;
-        if self.text.is_empty() {
-            return Ok(false);
-        }
-        self.line += 1;
-        if self.text.len() > TEXT_BYTES_MAX {
-            return Err(io::Error::other("the line exceeds the maximum value size"));
-        }
-        if !self.text.ends_with(&[self.newline]) {
-            // Terminate the last line so that it is parsed like any other.
-            self.text.push(self.newline);
-        }
-        if let Some(padding) = &mut self.padding {
-            padding.apply(&mut self.text);
-        }
-        Ok(true)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::rows::SEPARATORS;
     use super::*;
     use proptest::prelude::*;
 
@@ -379,7 +245,7 @@ mod tests {
 
     fn make_columns(key: &str, value: &str) -> Columns {
         let value = Some(value.to_owned()).filter(|value| !value.is_empty());
-        Columns { key: key.to_owned(), value }
+        Columns { key: key.to_owned(), value, ..Columns::default() }
     }
 
     /// Parses `text` as a table and returns the key, value and line number of each row. Errors are
@@ -409,7 +275,42 @@ mod tests {
         expected.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
+    /// Asserts that a load without a dialect yields the `expected` rows, or stops at an error.
+    fn assert_same_until_rejected(
+        guessed: &[ParsedRow],
+        expected: &[ParsedRow],
+        must_succeed: bool,
+    ) {
+        match guessed.iter().position(Result::is_err) {
+            Some(rejected) if !must_succeed => {
+                assert_eq!(guessed[..rejected], expected[..rejected])
+            }
+            _ => assert_eq!(guessed, expected),
+        }
+    }
+
     proptest! {
+        #[test]
+        fn other_dialects_are_read_exactly_or_rejected(
+            values in prop::collection::vec("[an\\\\\",=é]{0,5}", 0..6),
+            dialect in prop::sample::select(&[Dialect::Plain, Dialect::Escaped, Dialect::Cqlsh][..]),
+        ) {
+            let separator = if dialect == Dialect::Cqlsh { ',' } else { '\t' };
+            let encode = |value: &String| match (dialect, value.replace('\\', r"\\")) {
+                (Dialect::Escaped, escaped) => escaped,
+                (Dialect::Cqlsh, escaped) if value.contains(',') => format!("\"{}\"", escaped.replace('"', "\\\"")),
+                (Dialect::Cqlsh, escaped) => escaped.replace('"', "\\\""),
+                _ => value.clone(),
+            };
+            let rows = values.iter().map(|value| format!("k{separator}{}\n", encode(value)));
+            let text = format!("id{separator}v\n{}", String::from_iter(rows));
+            let expected = Vec::from_iter(values.iter().zip(2..).map(|(value, line)| Ok(("k".into(), value.clone(), line))));
+            let columns = Columns { dialect: Some(dialect), ..make_columns("id", "v") };
+            prop_assert_eq!(&read_table(text.as_bytes(), &columns).unwrap(), &expected);
+            let guessed = read_table(text.as_bytes(), &make_columns("id", "v")).unwrap();
+            assert_same_until_rejected(&guessed, &expected, false);
+        }
+
         #[test]
         fn fields_round_trip_with_any_content(
             rows in prop::collection::vec(("k[a-z,;\"\n\r|\t é]{0,6}", "[a-z,;\"\n\r|\t é]{0,6}"), 0..6),
@@ -426,7 +327,11 @@ mod tests {
             let mut lines = vec![["id", "", "the name"].map(field).join(&separator)];
             lines.extend(rows.iter().map(|(key, value)| [key, "", value].map(field).join(&separator)));
             let text = lines.join(newline) + if ends { newline } else { "" };
-            let found = read_table(text.as_bytes(), &make_columns("id", "the name")).unwrap();
+            let columns = make_columns("id", "the name");
+            let guessed = read_table(text.as_bytes(), &columns).unwrap();
+            let found = read_table(text.as_bytes(), &Columns { dialect: Some(Dialect::Csv), ..columns }).unwrap();
+            let is_decidable = quotes_all || matches!(separator.as_str(), "," | ";");
+            assert_same_until_rejected(&guessed, &found, is_decidable);
             let mut line = 2;
             let expected: Vec<ParsedRow> = rows.iter().zip(&lines[1..]).map(|((key, value), written)| {
                 let at = line;
@@ -442,6 +347,21 @@ mod tests {
             value in "a?",
         ) {
             let _ = read_table(text.as_bytes(), &make_columns("id", &value));
+        }
+    }
+
+    #[test]
+    fn quotes_and_backslashes_need_no_dialect_if_they_have_one_reading() {
+        for (text, name) in [
+            ("id,name\n1,C:\\dir\\new\n", r"C:\dir\new"),
+            ("id;name\n1;C:\\new\n", r"C:\new"),
+            ("id\tname\n1\t12\" pipe\n", "12\" pipe"),
+            ("id\tname\n1\t\"a\tb\"\n", "a\tb"),
+            ("id\tname\tnote\n1\ta\t\"b\\n\"\n", "a"),
+            ("\"id\"\t\"name\"\n1\t\"a\"\n", "a"),
+            ("id,name\n1,\"{\"\"a\"\":\"\"\\n\"\"}\"\n", r#"{"a":"\n"}"#),
+        ] {
+            assert_eq!(read_valid_table(text, "id", "name"), to_owned_pairs(&[("1", name)]));
         }
     }
 
