@@ -6,6 +6,7 @@ use crate::exit::Exit;
 use crate::printable::escape_control_chars;
 use crate::replica::ReplicaResponse;
 use proto::bearer::redact;
+use proto::channel::is_gateway_failure;
 use proto::v1::{ErrorDetail, Outcome, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -133,6 +134,11 @@ impl Failure {
             Exit::TimedOut => {
                 Self::new(exit, "DEADLINE_EXCEEDED", format!("{action}: request timed out"))
                     .advice("increase --timeout\nkvctl status")
+            }
+            Exit::Unreachable if is_gateway_failure(status) => {
+                Self::new(exit, "CONNECTION_LOST", format!("{action}: no node responded"))
+                    .why(status.message())
+                    .advice("check the nodes behind the proxy, or add another --endpoint")
             }
             Exit::Unreachable => {
                 Self::new(exit, "CONNECTION_LOST", format!("{action}: the connection was lost"))

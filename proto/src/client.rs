@@ -2,6 +2,7 @@
 
 use crate::MESSAGE_BYTES_MAX;
 use crate::bearer::{BearerToken, check_transport};
+use crate::channel::Channel;
 use crate::dial::{Dial, DialError};
 use crate::rpc::{self, Rpc};
 use crate::tls::TlsProblem;
@@ -18,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 pub use crate::error::root_cause;
 

@@ -5,6 +5,7 @@
 //! enough, because the port may belong to a suspended process or to a server that uses another
 //! protocol.
 
+use crate::channel::{self, Channel};
 use crate::error::root_cause;
 use crate::tls::{ClientTls, TlsProblem, words};
 use bytes::Bytes;
@@ -23,7 +24,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -169,7 +170,8 @@ impl Dial {
                 Ok::<_, DialError>(TokioIo::new(connection))
             }
         });
-        let connected = async move { endpoint.connect_with_connector(connector).await };
+        let connected =
+            async move { endpoint.connect_with_connector(connector).await.map(channel::wrap) };
         Box::pin(connected.map_err(|error| {
             let mut cause: &dyn std::error::Error = &error;
             loop {

@@ -28,6 +28,7 @@
 
 pub mod bearer;
 pub mod build;
+pub mod channel;
 pub mod client;
 pub mod dial;
 pub mod env;

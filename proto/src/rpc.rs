@@ -5,6 +5,7 @@
 //! decoding depend on the message type, and they are compiled once, in this crate. The entry point
 //! is [`Client::call`](crate::client::Client::call).
 
+use crate::channel::Channel;
 use crate::health::AVOID_HEADER;
 use crate::window::{LEVEL_HEADER, NodeClock};
 use crate::{MESSAGE_BYTES_MAX, v1};
@@ -20,7 +21,6 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 
 /// The request message of a unary method, with its type erased.
 pub trait Request: Send + Sync + 'static {

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::MESSAGE_BYTES_MAX;
+use proto::channel::Channel;
 use proto::dial::Dial;
 use proto::v1::watch_client::WatchClient;
 use proto::v1::{ScanItem, Sibling, WatchReply, WatchRequest};
@@ -18,7 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
 
 const RESUME_DELAY: Duration = Duration::from_millis(100);
 

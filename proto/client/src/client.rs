@@ -152,7 +152,12 @@ impl ClientBuilder {
             unusable: Vec::new(),
             is_in_doubt: false,
         })?;
-        check_level(seed.client(), probe_timeout).await.map_err(|it| Error::from_status(&it))?;
+        // If the seed is a failed proxy, later calls select another seed and check its level.
+        if let Err(status) = check_level(seed.client(), probe_timeout).await
+            && !proto::channel::is_gateway_failure(&status)
+        {
+            return Err(Error::from_status(&status));
+        }
         let discovered = if self.discovers { cluster.discover().await } else { Ok(()) };
         if let Some(region) = self.region {
             discovered?;

@@ -140,7 +140,7 @@ impl Error {
         }
         match classify(status).0 {
             Fault::TimedOut => Self::new(ErrorKind::TimedOut, "the request timed out"),
-            Fault::Lost => {
+            Fault::Lost | Fault::Rejecting(_) => {
                 let mut cause = proto::client::root_cause(status);
                 if std::error::Error::source(status).is_none() {
                     cause = status.message().to_owned();

@@ -1,5 +1,6 @@
 //! Decides whether and where a failed call is retried. This module performs no I/O.
 
+use proto::channel::is_gateway_failure;
 use proto::dial::DialError;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
 use proto_base::backoff::{Backoff, jitter};
@@ -141,14 +142,18 @@ pub(crate) fn classify(status: &Status) -> (Fault, bool) {
     }
     let causes = || std::iter::successors(status.source(), |&it| it.source());
     let is_timer = status.source().is_none() || causes().any(|it| it.is::<TimeoutExpired>());
+    let may_have_been_sent = || !causes().any(|cause| cause.is::<DialError>());
     match status.code() {
+        _ if is_gateway_failure(status) => {
+            (Fault::Rejecting("is a proxy that cannot reach a node"), may_have_been_sent())
+        }
         Code::DeadlineExceeded => (Fault::TimedOut, true),
         // tonic reports both a timeout and a closed connection as `Cancelled`.
         Code::Cancelled if is_timer => (Fault::TimedOut, true),
         Code::PermissionDenied | Code::Unauthenticated => (Fault::Permanent, false),
         // A status with a source came from the transport rather than from the server.
         code if code == Code::Unavailable || status.source().is_some() => {
-            (Fault::Lost, !causes().any(|cause| cause.is::<DialError>()))
+            (Fault::Lost, may_have_been_sent())
         }
         Code::Unimplemented => (Fault::Outdated, false),
         // The server's transport rejected the message, for example because of its size.

@@ -260,9 +260,16 @@ impl<'a> Runner<'a> {
     }
 
     async fn select_link(&mut self) -> Result<Arc<Link>, ConnectFailure> {
-        let link = self.select_node().await?;
-        if self.accesses_keys && self.cluster.must_learn_regions(&link) {
-            return Box::pin(self.cluster.learn_regions(link)).await;
+        let mut link = self.select_node().await?;
+        while self.accesses_keys && self.cluster.must_learn_regions(&link) {
+            let failure = match Box::pin(self.cluster.learn_regions(link)).await {
+                Err(failure) if Instant::now() < self.deadline => failure,
+                result => return result,
+            };
+            // The request has not been sent, so another endpoint can serve it.
+            self.rejecting.extend(failure.nodes.tried.iter().cloned());
+            self.rejected_by = None;
+            link = self.select_node().await.map_err(|_| failure)?;
         }
         Ok(link)
     }

@@ -2,6 +2,7 @@
 
 use crate::retry::{Fault, classify};
 use proto::bearer::BearerToken;
+use proto::channel::Channel;
 use proto::client::{Client, Unreachable};
 use proto::dial::{Dial, DialError};
 use proto::v1::LocateRequest;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// The time after which an unused connection may be evicted. It is also verified before its next
 /// use, because it may have broken unnoticed.

@@ -9,7 +9,6 @@ mod counters;
 mod defaults;
 mod expired;
 mod fixture;
-mod nginx;
 mod soak;
 mod touch;
 mod windows;

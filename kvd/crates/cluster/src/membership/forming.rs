@@ -18,6 +18,7 @@ use kvd_core::placement::layout::{Keyspace, Layout, Member, NOrigin};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use proto::channel::Channel;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{
@@ -28,7 +29,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
 
 /// Timeout for the RPCs that query an uninitialized node's identity and invite it to join the
 /// cluster.

@@ -1,7 +1,7 @@
 //! A client that sends requests through nginx and classifies their outcomes.
 
 use crate::api::data_types::fixture::{CheckedResponse, now_ms};
-use crate::api::data_types::nginx::ATTEMPTS_HEADER;
+use crate::api::nginx::ATTEMPTS_HEADER;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

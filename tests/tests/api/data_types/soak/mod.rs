@@ -9,7 +9,7 @@ mod limiter;
 mod sessions;
 
 use super::fixture::{create_keyspace, now_ms, start_cluster};
-use super::nginx::{NGINX, Nginx};
+use crate::api::nginx::{NGINX, Nginx};
 use client::Client;
 use std::time::Duration;
 use tests::rng::{Rng, choose_test_seed};

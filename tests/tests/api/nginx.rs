@@ -29,11 +29,26 @@ pub(crate) struct Nginx {
 }
 
 impl Nginx {
+    /// Starts an HTTP/1.1 load balancer.
     pub(crate) fn start(cluster: &Cluster) -> Self {
+        let nodes = Vec::from_iter(cluster.nodes.iter().map(|node| node.address.as_str()));
+        Self::spawn(&nodes, "", "location / { proxy_pass http://kvd; }")
+    }
+
+    /// Starts a gRPC proxy for one upstream address. `locations` can override some paths.
+    pub(crate) fn start_grpc(upstream: &str, locations: &str) -> Self {
+        Self::spawn(
+            &[upstream],
+            "http2",
+            &format!("{locations} location / {{ grpc_pass grpc://kvd; }}"),
+        )
+    }
+
+    fn spawn(upstreams: &[&str], protocol: &str, locations: &str) -> Self {
         NGINX.assert_declared();
         let (prefix, address) = (TempDir::new().unwrap(), reserve_address());
-        let servers: String =
-            cluster.nodes.iter().map(|node| format!("server {}; ", node.address)).collect();
+        let servers =
+            String::from_iter(upstreams.iter().map(|address| format!("server {address}; ")));
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|module| format!("{module}_temp_path {module}; "))
             .concat();
@@ -45,9 +60,9 @@ impl Nginx {
                 access_log off; gzip on; {paths}
                 upstream kvd {{ {servers} }}
                 server {{
-                    listen {address};
+                    listen {address} {protocol};
                     add_header {ATTEMPTS_HEADER} $upstream_bytes_sent always;
-                    location / {{ proxy_pass http://kvd; }}
+                    {locations}
                 }}
             }}"
         );
