@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::region::Locality;
 use clap::ValueEnum;
 use parking_lot::Mutex;
-use proto::bearer::{BearerToken, TokenSettings, TokenSource, redact};
+use proto::bearer::{TokenSettings, TokenSource, redact};
 use proto::env::filled;
 use proto::profile::{
     MISPLACED_PROTECTION, Profiles, RESOLVED_VARIABLE, config_path, parse_endpoint, read_config,
@@ -96,7 +96,7 @@ pub(crate) struct Settings {
     /// The files that the TLS configuration was loaded from.
     pub tls_files: ClientFiles,
     /// The bearer token to send with every request.
-    pub token: Option<BearerToken>,
+    pub token: Option<TokenSource>,
     pub interrupt_notice: InterruptNotice,
 }
 
@@ -234,9 +234,8 @@ impl Settings {
             )
         })?;
         let configured = file.tokens.token_file(named.as_deref(), folder.as_deref());
-        let token = TokenSource::resolve(flags.token_file.clone(), env, configured)
-            .and_then(|source| source.map(|source| source.load()).transpose())
-            .map_err(|error| {
+        let token =
+            TokenSource::resolve(flags.token_file.clone(), env, configured).map_err(|error| {
                 Failure::new(Exit::Usage, "CONFIG", error.to_string()).advice(
                     "pass the path of a file that `kvd token create` wrote in --token-file or \
                      KVCTL_TOKEN_FILE, or its contents in KVCTL_TOKEN",

@@ -4,11 +4,11 @@ use crate::config::Settings;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use proto::MESSAGE_BYTES_MAX;
-use proto::bearer::{BearerToken, check_transport};
+use proto::bearer::{TokenSource, check_transport};
 use proto::tls::{ClientFiles, certificates, client_config, key_for, roots};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ type Sender = SendRequest<Full<Bytes>>;
 #[derive(Clone)]
 pub(crate) struct HttpDialer {
     tls: Option<Arc<ClientConfig>>,
-    authorization: Option<HeaderValue>,
+    token: Option<TokenSource>,
     timeout: Duration,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct HttpDialer {
 pub(crate) struct Connection {
     sender: Sender,
     address: String,
-    authorization: Option<HeaderValue>,
+    token: Option<TokenSource>,
 }
 
 /// An HTTP response whose body has been read into memory.
@@ -49,8 +49,7 @@ impl HttpDialer {
     pub(crate) fn new(settings: &Settings) -> Result<Self, ErrorText> {
         let tls =
             settings.tls.as_ref().map(|_| build_tls_config(&settings.tls_files)).transpose()?;
-        let authorization = settings.token.as_ref().map(BearerToken::to_header);
-        Ok(Self { tls, authorization, timeout: settings.connect_timeout })
+        Ok(Self { tls, token: settings.token.clone(), timeout: settings.connect_timeout })
     }
 
     /// Returns the timeout for connecting and for requests that are not part of a benchmark
@@ -60,17 +59,13 @@ impl HttpDialer {
     }
 
     pub(crate) async fn connect(&self, address: &str) -> Result<Connection, ErrorText> {
-        if self.authorization.is_some() {
+        if self.token.is_some() {
             check_transport(address, self.tls.is_some())?;
         }
         let sender = tokio::time::timeout(self.timeout, self.establish(address))
             .await
             .map_err(|_| format!("did not respond within {} ms", self.timeout.as_millis()))??;
-        Ok(Connection {
-            sender,
-            address: address.to_owned(),
-            authorization: self.authorization.clone(),
-        })
+        Ok(Connection { sender, address: address.to_owned(), token: self.token.clone() })
     }
 
     async fn establish(&self, address: &str) -> Result<Sender, ErrorText> {
@@ -97,8 +92,8 @@ impl Connection {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/octet-stream");
         }
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, token.current().to_header());
         }
         for (name, value) in headers {
             request = request.header(*name, *value);

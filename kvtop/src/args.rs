@@ -6,8 +6,11 @@ use crate::state::Millis;
 use crate::view::theme::{Background, Palette, Theme};
 use clap::{Parser, ValueEnum};
 use proto::bearer::{TokenSettings, TokenSource, redact};
+use proto::dial::Dial;
 use proto::env::filled;
-use proto::profile::{MISPLACED_PROTECTION, Profiles, config_path, read_config, tls_files};
+use proto::profile::{
+    MISPLACED_PROTECTION, Profiles, config_path, read_config, tls_files, with_port,
+};
 use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -175,11 +178,9 @@ pub enum OutputFormat {
 pub struct ConnectOptions {
     /// The seed endpoints, from which the other nodes are discovered.
     pub endpoints: Vec<String>,
-    /// The paths of the TLS files. The files are reloaded for every connection, because a dashboard
-    /// can stay open for longer than a certificate is valid.
+    pub dial: Dial,
+    /// The paths of the TLS files, for the kvctl commands that kvtop runs.
     pub tls: ClientFiles,
-    /// The source of the bearer token. Like the TLS files, a token file is reloaded for every
-    /// connection.
     pub token: Option<TokenSource>,
     /// Name of the profile in use, if there is one.
     pub profile: Option<String>,
@@ -212,6 +213,7 @@ impl ConnectOptions {
     pub fn plaintext(endpoints: Vec<String>) -> Self {
         Self {
             endpoints,
+            dial: Dial::default(),
             tls: ClientFiles::default(),
             token: None,
             profile: None,
@@ -268,7 +270,8 @@ impl Args {
         };
         let defaults = &profiles.defaults;
         let tls = tls_files(given, variable, folder.as_deref(), &profile.tls, &defaults.tls);
-        let uses_tls = ClientTls::load(&tls).map_err(|error| error.to_string())?.is_some();
+        let dial =
+            Dial { tls: ClientTls::load(&tls).map_err(|error| error.to_string())?, from: None };
         let endpoints = match self.endpoint.as_slice() {
             [] => variable("KVCTL_ENDPOINTS")
                 .map(|list| list.split_terminator(',').map(str::to_owned).collect())
@@ -279,19 +282,19 @@ impl Args {
         let endpoints = endpoints.unwrap_or_else(list_dev_endpoints);
         let endpoints = endpoints
             .iter()
-            .map(|endpoint| proto::profile::parse_endpoint(endpoint, uses_tls))
+            .map(|endpoint| proto::profile::parse_endpoint(endpoint, dial.tls.is_some()))
             .collect::<Result<_, _>>()?;
         let name = requested.or_else(|| profiles.profile.clone());
         let configured = tokens.token_file(name.as_deref(), folder.as_deref());
         let token = TokenSource::resolve(self.token_file.clone(), variable, configured)
             .map_err(|error| error.to_string())?;
-        token.as_ref().map(TokenSource::load).transpose().map_err(|error| error.to_string())?;
         let guard = name.as_ref().and_then(|name| guards.profiles.get(name));
         let protected = guard.is_some_and(|guard| guard.protected);
         let cluster_id = variable("KVCTL_CLUSTER_ID").or(profile.cluster_id);
         let cluster_id = cluster_id.or_else(|| defaults.cluster_id.clone()).unwrap_or_default();
         Ok(ConnectOptions {
             endpoints,
+            dial,
             tls,
             token,
             profile: name,
@@ -353,11 +356,13 @@ impl Args {
 }
 
 fn parse_endpoint(text: &str) -> Result<String, String> {
-    let (host, port) = text.trim_end_matches('/').rsplit_once(':').ok_or("expected HOST:PORT")?;
-    if host.is_empty() || port.parse::<u16>().is_err() {
-        return Err("expected HOST:PORT".into());
+    let address = text.split_once("://").map_or(text, |(_, address)| address);
+    match with_port(address.trim_end_matches('/')).rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+            Ok(text.to_owned())
+        }
+        _ => Err("expected HOST or HOST:PORT".into()),
     }
-    Ok(text.to_owned())
 }
 
 fn parse_interval(text: &str) -> Result<Millis, String> {
@@ -483,7 +488,8 @@ mod tests {
         assert!(parse_size("0x40").is_err() && parse_size("120").is_err());
         assert!(
             parse_endpoint("[::1]:7400").is_ok()
-                && parse_endpoint("host").is_err()
+                && parse_endpoint("host").is_ok()
+                && parse_endpoint("host:port").is_err()
                 && parse_endpoint(":1").is_err()
         );
     }

@@ -20,7 +20,6 @@ use proto::build::PROTOCOL_LEVEL_MIN;
 use proto::client::{Client, race_connections};
 use proto::dial::Dial;
 use proto::format::hex;
-use proto::tls::{ClientFiles, ClientTls};
 use proto::v1::{ClusterView, GetClusterRequest, NodeState, WatchClusterRequest};
 use proto_base::backoff::{Backoff, jitter};
 use std::sync::OnceLock;
@@ -110,7 +109,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let responses = sender.downgrade();
     let follower = ClusterWatcher {
         configured: options.endpoints,
-        tls: options.tls,
+        dial: options.dial,
         token: options.token,
         discovered: Vec::new(),
         required_id: options.cluster_id.to_lowercase(),
@@ -127,7 +126,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
 
 struct ClusterWatcher {
     configured: Vec<String>,
-    tls: ClientFiles,
+    dial: Dial,
     token: Option<TokenSource>,
     /// The addresses of the known members. Nodes that are up are listed first.
     discovered: Vec<String>,
@@ -198,7 +197,7 @@ impl ClusterWatcher {
                 let trying =
                     FeedEvent::Trying { endpoint: endpoint.clone(), position: index + 1, total };
                 self.emit_event(trying).await;
-                match connect_to_node(endpoint, &self.tls, self.token.as_ref(), page).await {
+                match connect_to_node(endpoint, &self.dial, self.token.as_ref(), page).await {
                     Ok(found) if !self.is_acceptable(&found.endpoint, &found.view) => {
                         let reason = match hex(&found.view.id) {
                             id if id.is_empty() => "does not belong to a cluster".to_owned(),
@@ -339,27 +338,13 @@ fn choose_events_start_time(view: &ClusterView) -> events::StartTime {
 /// connections, so the attempt succeeds only once the node has responded.
 async fn connect_to_node(
     endpoint: String,
-    tls: &ClientFiles,
+    dial: &Dial,
     token: Option<&TokenSource>,
     page: &PageQuery,
 ) -> Result<NodeConnection, FeedEvent> {
     let failed = |reason| FeedEvent::Failed { endpoint: endpoint.clone(), reason };
-    let dial = match ClientTls::load(tls) {
-        Ok(tls) => Dial { tls, from: None },
-        Err(error) => {
-            return Err(failed(format!(
-                "was skipped because the TLS files failed to load: {error}"
-            )));
-        }
-    };
-    let token = match token.map(TokenSource::load).transpose() {
-        Ok(token) => token,
-        Err(error) => {
-            return Err(failed(format!("was skipped because the token failed to load: {error}")));
-        }
-    };
     let (at, any) = (std::slice::from_ref(&endpoint), |_| std::future::ready(Ok(())));
-    let connected = Client::connect_with_token(&dial, token.as_ref(), at, RESPONSE_TIMEOUT, any);
+    let connected = Client::connect_with_token(dial, token, at, RESPONSE_TIMEOUT, any);
     let client = match connected.await {
         Ok(client) => client,
         Err(unreachable) => {
@@ -408,7 +393,7 @@ mod tests {
     fn make_watcher() -> ClusterWatcher {
         ClusterWatcher {
             configured: vec!["a:1".into(), "seed:9".into()],
-            tls: ClientFiles::default(),
+            dial: Dial::default(),
             token: None,
             discovered: Vec::new(),
             required_id: String::new(),

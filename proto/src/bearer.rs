@@ -1,6 +1,7 @@
 //! Bearer tokens: their format, the sources from which clients load them, and the rule that they are
 //! sent only over TLS or to a loopback address.
 
+use crate::reload::Reloaded;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,6 +10,7 @@ use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tonic::codegen::http::HeaderValue;
 use tonic::metadata::{Ascii, MetadataValue};
 
@@ -106,13 +108,24 @@ impl fmt::Debug for BearerToken {
     }
 }
 
-/// The source of a client's token.
-#[derive(Clone, Debug)]
-pub enum TokenSource {
-    /// A regular file, which a long-running client can read again after the token is rotated.
-    File(PathBuf),
-    /// A token from the environment, or from a pipe that can be read only once.
-    Value(BearerToken),
+/// The source of a client's token. A token from a regular file follows changes to that file.
+#[derive(Clone)]
+pub struct TokenSource {
+    /// The regular file, or `None` for a token from the environment or a pipe.
+    path: Option<PathBuf>,
+    token: Arc<Reloaded<BearerToken>>,
+}
+
+impl From<BearerToken> for TokenSource {
+    fn from(token: BearerToken) -> Self {
+        Self { path: None, token: Arc::new(Reloaded::fixed(token)) }
+    }
+}
+
+impl fmt::Debug for TokenSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenSource").field("path", &self.path).finish_non_exhaustive()
+    }
 }
 
 /// The `token_file` settings in the configuration file of kvctl and kvtop.
@@ -144,8 +157,7 @@ impl TokenSource {
     ///
     /// # Errors
     ///
-    /// Fails if the environment is ambiguous, or if a token that must be read immediately is
-    /// unusable.
+    /// Fails if the environment is ambiguous, or if the token is unusable.
     pub fn resolve(
         flag: Option<PathBuf>,
         env: impl Fn(&str) -> Option<String>,
@@ -157,37 +169,32 @@ impl TokenSource {
             (None, Some(text), None) => {
                 let token = BearerToken::parse(&text)
                     .ok_or_else(|| TokenError::Malformed(TOKEN_VARIABLE.into()))?;
-                return Ok(Some(Self::Value(token)));
+                return Ok(Some(token.into()));
             }
             (None, None, path) => path.map(PathBuf::from).or(configured),
         };
-        let open = |path: PathBuf| match path.is_file() {
-            true => Ok(Self::File(path)),
-            false => BearerToken::read(&path).map(Self::Value),
-        };
-        path.map(open).transpose()
+        path.map(Self::open).transpose()
     }
 
-    /// Returns the current token.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the token file cannot be read or does not contain a well-formed token.
-    pub fn load(&self) -> Result<BearerToken, TokenError> {
-        match self {
-            Self::File(path) => BearerToken::read(path),
-            Self::Value(token) => Ok(token.clone()),
-        }
+    fn open(path: PathBuf) -> Result<Self, TokenError> {
+        let regular_file = path.is_file().then(|| path.clone());
+        let token = Reloaded::new(vec![path.clone()], move || BearerToken::read(&path))?;
+        Ok(Self { path: regular_file, token: Arc::new(token) })
+    }
+
+    /// Returns the token to send now.
+    pub fn current(&self) -> BearerToken {
+        self.token.get()
     }
 
     /// Configures a kvctl subprocess to use this source. The environment is used because other users
     /// can read a command line.
     pub fn pass_to(&self, kvctl: &mut std::process::Command) {
-        match self {
-            Self::File(path) => kvctl.env(TOKEN_FILE_VARIABLE, path).env_remove(TOKEN_VARIABLE),
-            Self::Value(token) => {
-                kvctl.env(TOKEN_VARIABLE, token.expose_secret()).env_remove(TOKEN_FILE_VARIABLE)
-            }
+        match &self.path {
+            Some(path) => kvctl.env(TOKEN_FILE_VARIABLE, path).env_remove(TOKEN_VARIABLE),
+            None => kvctl
+                .env(TOKEN_VARIABLE, self.current().expose_secret())
+                .env_remove(TOKEN_FILE_VARIABLE),
         };
     }
 }
@@ -276,7 +283,7 @@ mod tests {
         let env = |name: &str| (name == TOKEN_VARIABLE).then(|| token.0.clone() + "!");
         let malformed = TokenSource::resolve(None, env, None).unwrap_err();
         let (header, metadata) = (token.to_header(), token.to_metadata());
-        let source = TokenSource::Value(token);
+        let source = TokenSource::from(token);
         let output =
             format!("{source:?} {header:?} {metadata:?} {as_path} {as_path:?} {malformed}");
         assert!(!output.contains("abab"), "{output}");
@@ -296,7 +303,7 @@ mod tests {
         let resolve = |flag, variables: &[(&str, String)]| {
             let env = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.clone());
             let source = TokenSource::resolve(flag, env, Some(file(4)))?;
-            source.unwrap().load().map(|token| token.0)
+            Ok::<_, TokenError>(source.unwrap().current().0)
         };
         let both = [
             (TOKEN_VARIABLE, make_token(2).0),

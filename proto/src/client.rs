@@ -1,7 +1,7 @@
 //! A gRPC client that connects to the first reachable node in a list of endpoints.
 
 use crate::MESSAGE_BYTES_MAX;
-use crate::bearer::{BearerToken, check_transport};
+use crate::bearer::{TokenSource, check_transport};
 use crate::channel::Channel;
 use crate::dial::{Dial, DialError};
 use crate::rpc::{self, Rpc};
@@ -31,8 +31,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 pub struct Client {
     channel: Channel,
     endpoint: String,
-    /// The `authorization` metadata, which is marked as sensitive and therefore hidden from `Debug`.
-    authorization: Option<MetadataValue<Ascii>>,
+    token: Option<TokenSource>,
     reports: Arc<rpc::NodeReports>,
     disconnects: Arc<AtomicU64>,
 }
@@ -91,7 +90,7 @@ impl Client {
     /// wrap each message with [`Self::request`].
     pub async fn connect_with_token<F, R>(
         dial: &Dial,
-        token: Option<&BearerToken>,
+        token: Option<&TokenSource>,
         endpoints: &[String],
         timeout: Duration,
         accept: F,
@@ -117,9 +116,9 @@ impl Client {
                         Arc::clone(&disconnects),
                     )
                     .await?;
-                let authorization = token.map(BearerToken::to_metadata);
+                let token = token.cloned();
                 let client =
-                    Self { channel, endpoint, authorization, reports: Arc::default(), disconnects };
+                    Self { channel, endpoint, token, reports: Arc::default(), disconnects };
                 accept(client.clone()).await.map(|()| client)
             }
         };
@@ -202,8 +201,8 @@ impl Client {
 
     fn metadata(&self) -> MetadataMap {
         let mut metadata = MetadataMap::new();
-        if let Some(authorization) = &self.authorization {
-            metadata.insert("authorization", authorization.clone());
+        if let Some(token) = &self.token {
+            metadata.insert("authorization", token.current().to_metadata());
         }
         metadata
     }
@@ -299,13 +298,13 @@ mod tests {
 
     #[tokio::test]
     async fn requests_carry_the_token_but_debug_output_does_not() {
-        let token = BearerToken::from_random_bytes(&[0xab; 32]);
+        let token = TokenSource::from(crate::bearer::BearerToken::from_random_bytes(&[0xab; 32]));
         let (dial, endpoints) = (Dial::default(), [start_listener(true).await]);
         let (timeout, any) = (Duration::from_secs(30), |_| std::future::ready(Ok(())));
         let client = Client::connect_with_token(&dial, Some(&token), &endpoints, timeout, any);
         let client = client.await.unwrap();
         let request = client.request(());
-        assert_eq!(request.metadata().get("authorization"), Some(&token.to_metadata()));
+        assert_eq!(request.metadata().get("authorization"), Some(&token.current().to_metadata()));
         assert!(!format!("{client:?} {request:?}").contains("abab"));
     }
 

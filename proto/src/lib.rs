@@ -46,6 +46,7 @@ pub mod page;
 pub mod plan;
 pub mod profile;
 pub mod region;
+mod reload;
 pub mod rpc;
 pub mod shell;
 pub mod sort;

@@ -1,6 +1,7 @@
 //! TLS support: loading PEM certificates and keys, building client configurations, and describing
 //! TLS errors. The daemon also uses this module for its outgoing peer connections.
 
+use crate::reload::Reloaded;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
@@ -47,10 +48,11 @@ pub struct ClientFiles {
     pub key: Option<PathBuf>,
 }
 
-/// A client-side TLS configuration.
+/// A client-side TLS configuration. If it was loaded from files, each new connection uses their
+/// latest valid contents.
 #[derive(Clone)]
 pub struct ClientTls {
-    config: Arc<ClientConfig>,
+    config: Arc<Reloaded<Arc<ClientConfig>>>,
     name: Option<ServerName<'static>>,
 }
 
@@ -88,7 +90,17 @@ impl ClientTls {
         Self::from_roots(system_roots()?, files)
     }
 
-    fn from_roots(mut trusted: RootCertStore, files: &ClientFiles) -> Result<Self, TlsError> {
+    fn from_roots(trusted: RootCertStore, files: &ClientFiles) -> Result<Self, TlsError> {
+        let paths = [&files.ca, &files.cert, &files.key].into_iter().flatten().cloned().collect();
+        let files = files.clone();
+        let load = move || Self::read_config(trusted.clone(), &files).map(Arc::new);
+        Ok(Self { config: Arc::new(Reloaded::new(paths, load)?), name: None })
+    }
+
+    fn read_config(
+        mut trusted: RootCertStore,
+        files: &ClientFiles,
+    ) -> Result<ClientConfig, TlsError> {
         let identity = match (&files.cert, &files.key) {
             (None, None) => None,
             (Some(cert), Some(key)) => Some((certificates(cert)?, key_for(key, cert)?)),
@@ -102,19 +114,17 @@ impl ClientTls {
             trusted.extend(roots(ca)?.roots);
         }
         let config = client_config(trusted, identity);
-        let config =
-            config.map_err(|why| TlsError::Content(files.cert.clone().unwrap_or_default(), why))?;
-        Ok(Self::new(config, None))
+        config.map_err(|why| TlsError::Content(files.cert.clone().unwrap_or_default(), why))
     }
 
     /// Wraps a rustls configuration. The server's certificate must be valid for `name`, or for the
     /// host being connected to if `name` is `None`.
     pub fn new(config: ClientConfig, name: Option<ServerName<'static>>) -> Self {
-        Self { config: Arc::new(config), name }
+        Self { config: Arc::new(Reloaded::fixed(Arc::new(config))), name }
     }
 
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.config)
+        self.config.get()
     }
 
     pub(crate) fn name(&self) -> Option<&ServerName<'static>> {

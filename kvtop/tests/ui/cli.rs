@@ -85,7 +85,7 @@ fn usage_error_exits_with_code_2() {
     for args in [
         &["--nonsense"][..],
         &["--interval", "0.1s"],
-        &["--endpoint", "nowhere"],
+        &["--endpoint", "nowhere:port"],
         &["--once", "--size", "0x0"],
         &["-o", "json"],
     ] {

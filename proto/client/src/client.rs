@@ -84,7 +84,7 @@ impl ClientBuilder {
 
     /// Sends a bearer token with every request. Requires TLS unless the nodes are on loopback.
     pub fn token(mut self, token: BearerToken) -> Self {
-        self.dialer.token = Some(token);
+        self.dialer.token = Some(token.into());
         self
     }
 

@@ -37,6 +37,7 @@ mod quotas;
 #[cfg(target_os = "linux")]
 mod read_memory;
 mod redis;
+mod renewed_credentials;
 mod request_tracing;
 mod retries;
 mod rust_library;

@@ -2,7 +2,7 @@
 
 use super::tokens::Tokens;
 use std::process::Command;
-use tests::process::{Cluster, binary_path, run_ok, to_string_lossy};
+use tests::process::{Cluster, binary_path, make_certs, run_ok, to_string_lossy};
 use tests::requirements::{PYTHON, python_interpreter};
 use tests::sources::workspace_root;
 use tests::topology::{wait_until_all_up, wait_until_protocol_level_active};
@@ -85,6 +85,9 @@ fn python_library_authenticates_with_certificates_and_tokens() {
     let cluster = Cluster::start_tls_with(3, |node| tokens.configure(node));
     wait_until_all_up(&cluster);
     let mut command = system_test_command(&cluster, "tls_test.py");
+    let other_certs = cluster.dir().join("other");
+    make_certs(&other_certs, 1, &["admin"]);
+    command.env("TEST_OTHER_CERTS", other_certs);
     command.env("TEST_CERTS", cluster.dir().join("certs")).env("TEST_TOKEN", tokens.path("app"));
     assert_tests_pass(&mut command);
 }

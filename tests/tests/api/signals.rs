@@ -11,7 +11,7 @@ const STREAMING_COMMANDS: [&[&str]; 3] =
     [&["watch", "k"], &["status", "--watch"], &["events", "--follow"]];
 
 /// A process that is killed if the test fails.
-struct Process(Child);
+pub(super) struct Process(pub(super) Child);
 
 impl Process {
     /// Starts kvctl, and waits for its first line of output.

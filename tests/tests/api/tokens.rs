@@ -74,7 +74,8 @@ impl Tokens {
 
     fn connect(&self, cluster: &Cluster, name: &str) -> Client {
         let (dial, token) = (dial_without_certificate(cluster), self.secret(name));
-        let (token, address) = (BearerToken::parse(&token), [cluster.nodes[0].address.clone()]);
+        let (token, address) =
+            (BearerToken::parse(&token).map(Into::into), [cluster.nodes[0].address.clone()]);
         let any = |_| std::future::ready(Ok(()));
         let connected = Client::connect_with_token(&dial, token.as_ref(), &address, TIMEOUT, any);
         cluster.block_on(connected).unwrap()

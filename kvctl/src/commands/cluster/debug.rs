@@ -9,7 +9,7 @@ use crate::http::HttpDialer;
 use crate::output::{self, Envelope};
 use bytes::Bytes;
 use hyper::Method;
-use proto::bearer::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, TokenSource};
+use proto::bearer::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use proto::format::hex;
 use proto::profile::RESOLVED_VARIABLE;
 use proto::v1::{ClusterView, NodePage};
@@ -158,7 +158,7 @@ fn pass_settings(kvctl: &mut Command, settings: &Settings, view: &ClusterView) {
     }
     kvctl.env_remove(TOKEN_VARIABLE).env_remove(TOKEN_FILE_VARIABLE);
     if let Some(token) = &settings.token {
-        TokenSource::Value(token.clone()).pass_to(kvctl.as_std_mut());
+        token.pass_to(kvctl.as_std_mut());
     }
 }
 

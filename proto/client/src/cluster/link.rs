@@ -1,7 +1,7 @@
 //! A connection to one node, and the detection of a node that has stopped responding.
 
 use crate::retry::{Fault, classify};
-use proto::bearer::BearerToken;
+use proto::bearer::TokenSource;
 use proto::channel::Channel;
 use proto::client::{Client, Unreachable};
 use proto::dial::{Dial, DialError};
@@ -36,7 +36,7 @@ pub struct Dialer {
     /// The TLS configuration and source address.
     pub dial: Dial,
     /// The token that is sent with every request.
-    pub token: Option<BearerToken>,
+    pub token: Option<TokenSource>,
     /// The time limit for each connection attempt.
     pub timeout: Duration,
 }

@@ -11,7 +11,7 @@ from ._keyspace import AsyncKeyspace, Consistency, Handle, Keyspace
 from ._runtime import Runtime
 from ._runtime_asyncio import AsyncioRuntime
 from ._runtime_blocking import BlockingRuntime, run_blocking
-from ._security import Credentials, FilePath, create_tls_context, parse_address
+from ._security import Credentials, FilePath, TlsFiles, parse_address
 
 R = TypeVar("R", bound=Runtime)
 
@@ -50,11 +50,12 @@ class _BaseClient(Handle, Generic[R]):
         has_files = any(file is not None for file in (ca_file, cert_file, key_file))
         if ssl_context is not None and has_files:
             raise ValueError("ssl_context cannot be combined with ca_file, cert_file or key_file")
-        if ssl_context is None and (has_files or "https" in schemes):
-            ssl_context = create_tls_context(ca_file, cert_file, key_file)
-        if ssl_context is not None and "http" in schemes:
+        tls: ssl.SSLContext | TlsFiles | None = ssl_context
+        if tls is None and (has_files or "https" in schemes):
+            tls = TlsFiles(ca_file, cert_file, key_file)
+        if tls is not None and "http" in schemes:
             raise ValueError("a seed starts with http://, but TLS is enabled; use https://")
-        credentials = Credentials(ssl_context, token, token_file)
+        credentials = Credentials(tls, token, token_file)
         for address in addresses:
             if not credentials.may_contact(address):
                 raise ValueError(
@@ -95,7 +96,8 @@ class Client(_BaseClient[BlockingRuntime], Keyspace):
             each lock can use one more.
         ca_file: The CA certificates to trust, instead of the system's. Enables TLS, as do an
             `https://` seed and the next three arguments.
-        cert_file: The client certificate.
+        cert_file: The client certificate. New connections use the latest valid contents of
+            `ca_file`, `cert_file` and `key_file`.
         key_file: The private key, unless `cert_file` contains it.
         ssl_context: Complete TLS settings, as an alternative to the three files.
         token: A bearer token. Without TLS, it is sent only to loopback addresses.

@@ -73,7 +73,8 @@ class Connection:
         if not credentials.may_contact(address):
             raise PermissionError("sending a token to a non-loopback address requires TLS")
         timeout = max(deadline - time.monotonic(), 0.001)
-        return cls(await runtime.connect(address, credentials.tls, timeout), address, credentials)
+        stream = await runtime.connect(address, credentials.get_tls_context(), timeout)
+        return cls(stream, address, credentials)
 
     async def exchange(
         self,

@@ -5,6 +5,7 @@ import ipaddress
 import os
 import re
 import ssl
+import stat
 import time
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -48,7 +49,7 @@ def parse_address(text: str) -> tuple[str | None, Address]:
     return match["scheme"], Address(match["ipv6"] or match["host"], port)
 
 
-def create_tls_context(
+def _create_tls_context(
     ca_file: FilePath | None, cert_file: FilePath | None, key_file: FilePath | None
 ) -> ssl.SSLContext:
     if key_file is not None and cert_file is None:
@@ -65,15 +66,41 @@ def create_tls_context(
     return context
 
 
+class TlsFiles:
+    """A TLS context that follows its files, because a client can outlive a certificate."""
+
+    def __init__(self, ca: FilePath | None, cert: FilePath | None, key: FilePath | None) -> None:
+        self._paths = (ca, cert, key)
+        self._current = (self._read_stamps(), _create_tls_context(*self._paths))
+
+    def get_context(self) -> ssl.SSLContext:
+        stamps = self._read_stamps()
+        if stamps is not None and stamps != self._current[0]:
+            # The files can be missing or mismatched while they are being replaced.
+            with contextlib.suppress(OSError):
+                self._current = (stamps, _create_tls_context(*self._paths))
+        return self._current[1]
+
+    def _read_stamps(self) -> list[tuple[int, int, int]] | None:
+        """Returns None unless all paths are regular files. A pipe can be read only once."""
+        try:
+            files = [os.stat(path) for path in self._paths if path is not None]
+        except OSError:
+            return None
+        if not all(stat.S_ISREG(file.st_mode) for file in files):
+            return None
+        return [(file.st_ino, file.st_size, file.st_ctime_ns) for file in files]
+
+
 class Credentials:
     """The TLS context and the bearer token of a client."""
 
     def __init__(
-        self, tls: ssl.SSLContext | None, token: str | None, token_file: FilePath | None
+        self, tls: ssl.SSLContext | TlsFiles | None, token: str | None, token_file: FilePath | None
     ) -> None:
         if token is not None and token_file is not None:
             raise ValueError("token and token_file are both set; pass only one of them")
-        self.tls = tls
+        self._tls = tls
         self._token = None if token is None else _check_token(token, "the token argument")
         self._file = token_file
         self._read_at = time.monotonic()
@@ -82,7 +109,11 @@ class Credentials:
 
     def may_contact(self, address: Address) -> bool:
         """Returns False if a request to `address` would expose the token to the network."""
-        return self._token is None or self.tls is not None or address.is_loopback()
+        return self._token is None or self._tls is not None or address.is_loopback()
+
+    def get_tls_context(self) -> ssl.SSLContext | None:
+        """Returns the TLS context for a new connection."""
+        return self._tls.get_context() if isinstance(self._tls, TlsFiles) else self._tls
 
     def get_token(self) -> str | None:
         """Returns the current token. A token file is read again so that it can be rotated."""

@@ -1,6 +1,8 @@
 """TLS, client certificates and tokens. The file name differs because it needs its own cluster."""
 
 import os
+import shutil
+import tempfile
 from pathlib import Path
 
 import kvd
@@ -26,6 +28,16 @@ class TlsTest(ClusterTest):
             with self.subTest(options), self.assertRaises(kvd.AccessDenied) as raised:
                 self.connect(**options).put("k", "v")
             self.assertEqual(raised.exception.outcome, kvd.Outcome.NOT_APPLIED)
+
+    def test_renewed_files_are_used_by_the_same_client(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        names = {"ca_file": "ca.pem", "cert_file": "admin.pem", "key_file": "admin-key.pem"}
+        untrusted = shutil.copytree(os.environ["TEST_OTHER_CERTS"], folder / "certs")
+        client = self.connect(**CA | {option: untrusted / name for option, name in names.items()})
+        self.assertRaises(kvd.AccessDenied, client.put, "renewed", "v")
+        shutil.copytree(CERTS, untrusted, dirs_exist_ok=True)
+        client.put("renewed", "v")
+        self.assertEqual(client.get("renewed"), b"v")
 
     def test_ring_requires_a_permission(self):
         self.assertEqual(self.connect(**CA).discover(), [NODES[0]])

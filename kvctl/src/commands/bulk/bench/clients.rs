@@ -12,7 +12,7 @@ use crate::http;
 use futures_util::StreamExt;
 use futures_util::stream::iter;
 use parking_lot::Mutex;
-use proto::bearer::BearerToken;
+use proto::bearer::TokenSource;
 use proto::client;
 use proto::dial::Dial;
 use rand::SeedableRng;
@@ -51,7 +51,7 @@ pub(super) struct BenchRun {
     /// The routers that the clients share. If empty, each client connects to one of `addresses`.
     pub routers: Vec<Arc<Router>>,
     pub dial: Dial,
-    pub token: Option<BearerToken>,
+    pub token: Option<TokenSource>,
     pub connect_timeout: Duration,
     /// HTTP connection settings, or `None` if the benchmark does not use HTTP.
     pub http: Option<http::HttpDialer>,
