@@ -107,22 +107,17 @@ fn one_node_loads_a_new_ca_and_an_expiring_certificate() {
     observe(&cluster, 0).expect(Kind::CertificateExpiring, "n1", "ok", ALL_THREE);
 }
 
-/// n1 waits for replicas that do not respond, and is then paused until after the deadline.
+/// n1 waits for replicas that do not respond, and is then paused until after the deadline. The request
+/// is a get, because on a busy disk, a put could still be waiting for its local write.
 #[test]
 fn stalled_coordinator_does_not_blame_its_replicas() {
     let cluster = Cluster::start(3);
     kvctl(&cluster, 0, "put k v --w 3");
-    let message = tests::try_three_times("a put during a stall", || {
+    let message = tests::try_three_times("a get during a stall", || {
         wait_until_all_up(&cluster);
         let client = cluster.client(0);
-        let (key, value) = ("k".into(), "v".into());
-        let request = proto::v1::PutRequest {
-            key,
-            value,
-            replace: true,
-            timeout_ms: 400,
-            ..Default::default()
-        };
+        let request =
+            proto::v1::GetRequest { key: "k".into(), timeout_ms: 400, ..Default::default() };
         cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
         let stall = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -130,10 +125,10 @@ fn stalled_coordinator_does_not_blame_its_replicas() {
             tokio::time::sleep(Duration::from_millis(1000)).await; // the length of the fault
             cluster.nodes[0].signal(Signal::CONT);
         };
-        let (put, ()) = cluster
-            .block_on(async { tokio::join!(async { client.kv().put(request).await }, stall) });
+        let (get, ()) = cluster
+            .block_on(async { tokio::join!(async { client.kv().get(request).await }, stall) });
         cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
-        let message = put.unwrap_err().message().to_owned();
+        let message = get.unwrap_err().message().to_owned();
         if message.contains("this node stalled") { Ok(message) } else { Err(message) }
     });
     assert!(!message.contains("did not respond within"), "{message}");
