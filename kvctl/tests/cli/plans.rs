@@ -313,6 +313,16 @@ fn non_interactive_progress_is_printed_as_timestamped_lines() {
 }
 
 #[test]
+fn id_of_a_started_operation_has_the_terminator_of_its_format() {
+    for (format, expected) in [("name", "op-00000001\n"), ("name0", "op-00000001\0")] {
+        let node = StubNode::start(1);
+        let output = run_kvctl(&node.address, &["rebalance", "--yes", "--no-wait", "-o", format]);
+        assert_exit(&output, 0);
+        assert_eq!(as_utf8(&output.stdout), expected);
+    }
+}
+
+#[test]
 fn interrupted_wait_prints_command_to_resume_waiting() {
     let node = StubNode::start(1);
     node.plans.lock().unwrap().stuck = true;

@@ -46,7 +46,7 @@ pub(crate) fn print_started_op(
     op: &Op,
 ) -> Result<(), Failure> {
     match settings.format {
-        Format::Json | Format::Jsonl | Format::Tsv => print_op(settings, view, op),
+        Format::Json | Format::Jsonl | Format::Tsv | Format::Name0 => print_op(settings, view, op),
         _ => output::write(format!("{}\n", op.id).as_bytes()),
     }
 }
