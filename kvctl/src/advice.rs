@@ -2,15 +2,32 @@
 //! connection flags of the current invocation, so that it targets the same cluster. Passwords and
 //! tokens are masked, because error output ends up in CI logs and bug reports.
 
-use crate::args::translate::{list_global_args, process_args};
-use crate::args::{Cli, GlobalArgs};
-use clap::{CommandFactory, Parser};
+use crate::args::GlobalArgs;
+use crate::args::translate::process_args;
 use proto::bearer::{redact, redact_argument};
 use proto::shell::quoted;
 use std::path::Path;
+use std::sync::OnceLock;
 
 /// The text that separates a suggested command from what precedes it. Elsewhere, `kvctl` is prose.
 const COMMAND_INTRODUCERS: [&str; 5] = [": ", "; ", " | ", "`", "\n"];
+
+/// The functions that need the tree of commands. They are supplied at startup, because the commands
+/// depend on this module.
+pub(crate) struct CommandParser {
+    pub parse_global_args: fn() -> Option<GlobalArgs>,
+    pub may_use_keyspace: fn(&str) -> bool,
+}
+
+static PARSER: OnceLock<CommandParser> = OnceLock::new();
+
+pub(crate) fn set_parser(parser: CommandParser) {
+    PARSER.get_or_init(|| parser);
+}
+
+fn current_global_args() -> GlobalArgs {
+    PARSER.get().and_then(|parser| (parser.parse_global_args)()).unwrap_or_default()
+}
 
 /// Adds the connection flags of the current invocation to every kvctl command in `text`. A command
 /// either starts the text or follows one of [`COMMAND_INTRODUCERS`].
@@ -18,7 +35,7 @@ pub(crate) fn add_current_flags(text: &str) -> String {
     if !text.contains("kvctl ") {
         return text.to_owned();
     }
-    redact(&add_flags_to_commands(text, &parse_global_args().unwrap_or_default()))
+    redact(&add_flags_to_commands(text, &current_global_args()))
 }
 
 /// Adds the connection flags of the current invocation to `command` if it runs kvctl.
@@ -26,7 +43,7 @@ pub(crate) fn add_current_flags_to_command(command: &str) -> String {
     if !command.starts_with("kvctl ") {
         return command.to_owned();
     }
-    redact(&add_global_flags(command, &parse_global_args().unwrap_or_default()))
+    redact(&add_global_flags(command, &current_global_args()))
 }
 
 fn add_flags_to_commands(text: &str, global_args: &GlobalArgs) -> String {
@@ -45,18 +62,6 @@ fn add_flags_to_commands(text: &str, global_args: &GlobalArgs) -> String {
         result += prose;
     }
     result
-}
-
-/// Returns the global flags of the current invocation, even if the rest of it is invalid.
-fn parse_global_args() -> Result<GlobalArgs, clap::Error> {
-    let args = process_args();
-    let cli = Cli::try_parse_from(&args).or_else(|_| {
-        let flags = list_global_args(&Cli::command(), &args);
-        Cli::try_parse_from(
-            ["kvctl", "version"].into_iter().chain(flags.iter().map(String::as_str)),
-        )
-    });
-    cli.map(|cli| cli.global)
 }
 
 /// Returns the current command line, quoted for a shell, with `flag` added.
@@ -90,7 +95,7 @@ fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
     let cert = global_args.tls_cert.iter().map(|path| ("--tls-cert", file(path)));
     let key = global_args.tls_key.iter().map(|path| ("--tls-key", file(path)));
     let token = global_args.token_file.iter().map(|path| ("--token-file", file(path)));
-    let uses_keyspace = may_use_keyspace(command)
+    let uses_keyspace = PARSER.get().is_none_or(|parser| (parser.may_use_keyspace)(command))
         && !has("--keyspace")
         && !words.iter().any(|word| word.starts_with("-k"));
     let keyspace =
@@ -103,23 +108,18 @@ fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
     "kvctl ".to_owned() + &arguments + rest
 }
 
-/// Returns whether `--keyspace` can affect a suggested command. One with placeholders may not parse, and an
-/// unnecessary flag is harmless.
-fn may_use_keyspace(command: &str) -> bool {
-    let parsed =
-        proto::shell::split(command).ok().and_then(|words| Cli::try_parse_from(words).ok());
-    parsed.is_none_or(|cli| cli.command.properties().uses_keyspace)
-}
-
 #[cfg(test)]
 use test_support::documented_commands;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::{Cli, parser::ADVICE_PARSER};
+    use clap::Parser;
 
     #[test]
     fn suggested_commands_repeat_connection_flags() {
+        set_parser(ADVICE_PARSER);
         let global_args = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap().global;
         let flags = global_args("kvctl get k -k logs --endpoint a:1,b:2 --tls-ca ca.pem --yes");
         assert_eq!(
@@ -140,6 +140,7 @@ mod tests {
 
     #[test]
     fn every_command_in_a_message_gets_the_flags_once() {
+        set_parser(ADVICE_PARSER);
         let flags = Cli::try_parse_from(["kvctl", "status", "--endpoint", "a:1"]).unwrap().global;
         for expected in [
             "run `kvctl --endpoint a:1 keyspaces delete a`, or: kvctl --endpoint a:1 status",

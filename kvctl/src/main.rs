@@ -4,6 +4,7 @@
 mod advice;
 mod args;
 mod change;
+mod command;
 mod commands;
 mod config;
 mod confirm;
@@ -14,7 +15,6 @@ mod default_limit;
 mod encoding;
 mod error;
 mod exit;
-mod help_groups;
 mod http;
 mod key;
 mod keyspace;
@@ -37,10 +37,11 @@ mod tsv;
 mod value;
 
 use crate::args::translate::{Suggestion, find_note, process_args};
+use crate::commands::parser::{self, ParseError};
+use crate::commands::{Dispatch, runner};
 use crate::config::Settings;
 use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
-use crate::help_groups::ParseError;
 use crate::signals::ReceivedSignal;
 use clap::CommandFactory;
 use proto_base::shutdown::shut_down_runtime;
@@ -54,20 +55,21 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn main() -> ExitCode {
     proto::build::set_commit(env!("KVD_BUILD_COMMIT"));
+    advice::set_parser(parser::ADVICE_PARSER);
     if commands::completions::complete_if_requested() {
         return Exit::Ok.into();
     }
-    let cli = match help_groups::parse_process_args() {
+    let cli = match parser::parse_process_args() {
         Ok(cli) => cli,
         Err(ParseError::Clap(error)) => return handle_clap_error(&error).into(),
         Err(ParseError::Foreign(suggestion)) => return reject_spelling(&suggestion).into(),
     };
     if let Some(permissions) = cli.global.from_kvtop
-        && let Err(failure) = commands::check_allowed_in_kvtop(&cli.command, permissions)
+        && let Err(failure) = runner::check_allowed_in_kvtop(&cli.command, permissions)
     {
         return failure.report(early_error_format()).into();
     }
-    if let Err(failure) = slips::check(&cli.command) {
+    if let Err(failure) = cli.command.validate() {
         return failure.report(early_error_format()).into();
     }
     let settings = match Settings::resolve(&cli.global, &|name| std::env::var(name).ok()) {
@@ -101,7 +103,8 @@ fn reject_spelling(suggestion: &Suggestion) -> Exit {
 
 /// Explains a command such as `kvctl get nodes`, which names keys although it resembles kubectl's.
 fn mention_similar_command(settings: &Settings) {
-    if let Some(Suggestion { purpose, command }) = find_note(&args::Cli::command(), &process_args())
+    if let Some(Suggestion { purpose, command }) =
+        find_note(&commands::Cli::command(), &process_args())
         && !settings.format.is_json()
     {
         let note = format!("note: the arguments were treated as keys. To {purpose}: {command}");
@@ -115,7 +118,7 @@ fn mention_similar_command(settings: &Settings) {
 fn run(
     runtime: &tokio::runtime::Runtime,
     settings: Settings,
-    command: args::Command,
+    command: commands::Command,
     received: &ReceivedSignal,
 ) -> Result<Exit, Failure> {
     runtime.block_on(async {
@@ -127,7 +130,7 @@ fn run(
             return Err(Failure::internal("failed to install signal handlers"));
         };
         let interrupt_notice = settings.interrupt_notice.clone();
-        let mut running = tokio::spawn(commands::run(settings, command));
+        let mut running = tokio::spawn(runner::run(settings, command));
         let exit = loop {
             tokio::select! {
                 done = &mut running => return done.unwrap_or_else(|panic| Err(Failure::internal(panic.to_string()))),

@@ -8,6 +8,7 @@ use crate::change::Change;
 use crate::encoding::from_hex;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::Schema;
 use crate::value::write_file;
 use proto::format::hex;
 use proto::natural;
@@ -18,7 +19,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 /// The schema name of plan files and of printed plans.
-pub(crate) const SCHEMA: &str = "kvctl.plan/v1";
+pub(crate) const SCHEMA: Schema = Schema::enveloped::<Plan>("kvctl.plan/v1");
 
 /// A plan for changing the cluster. Plan files use the same JSON format as the `-o json` output.
 #[derive(Clone, Debug, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
@@ -311,8 +312,8 @@ impl SavedPlan {
             |reason: String| Failure::usage(format!("invalid plan file {shown}")).why(reason);
         let file: PlanFile =
             serde_json::from_str(&text).map_err(|error| no_plan(error.to_string()))?;
-        if file.schema != SCHEMA {
-            return Err(no_plan(format!("expected schema {SCHEMA}, found {}", file.schema)));
+        if file.schema != SCHEMA.name {
+            return Err(no_plan(format!("expected schema {}, found {}", SCHEMA.name, file.schema)));
         }
         let (cluster, cluster_id) =
             file.cluster.map(|cluster| (cluster.name, cluster.id)).unwrap_or_default();
@@ -542,7 +543,7 @@ pub(crate) mod tests {
         let path = folder.path().join("p.json");
         let view =
             ClusterView { name: "prod".into(), id: vec![7; 16].into(), ..Default::default() };
-        write(&path, &Envelope::from_view(SCHEMA, &view, sample_plan())).unwrap();
+        write(&path, &Envelope::from_view(SCHEMA.name, &view, sample_plan())).unwrap();
         let saved = SavedPlan::read(&path).unwrap();
         assert_eq!(saved.plan, sample_plan());
         assert_eq!(saved.plan.digest_bytes().unwrap(), [0x9f; 16]);

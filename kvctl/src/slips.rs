@@ -3,7 +3,6 @@
 //! Arguments after `--` are never rejected, so every key and value can still be spelled.
 
 use crate::args::translate::process_args;
-use crate::args::{Command, DeleteArgs, PutArgs};
 use crate::error::Failure;
 use proto::shell::quoted;
 use std::ffi::{OsStr, OsString};
@@ -26,18 +25,9 @@ const NOUNS: [(&str, &str); 11] = [
     ("snapshot", "kvctl backup prune DIR --keep-last 7"),
 ];
 
-/// Fails if the command would treat a noun as a key to delete, or an option as a value to store.
-pub(crate) fn check(command: &Command) -> Result<(), Failure> {
-    match command {
-        Command::Delete(delete) => check_delete(delete),
-        Command::Put(put) => check_put(put),
-        _ => Ok(()),
-    }
-}
-
-fn check_delete(delete: &DeleteArgs) -> Result<(), Failure> {
-    let keys = &delete.keys.keys;
-    let [first, name, ..] = &keys[..] else { return Ok(()) };
+/// Fails if `delete` would treat a noun as a key.
+pub(crate) fn check_deleted_keys(keys: &[OsString]) -> Result<(), Failure> {
+    let [first, name, ..] = keys else { return Ok(()) };
     let word = first.to_string_lossy().to_lowercase();
     let found = NOUNS.iter().find(|(noun, _)| matches!(word.strip_prefix(noun), Some("" | "s")));
     let Some((_, command)) = found.filter(|_| !are_after_separator(keys)) else { return Ok(()) };
@@ -49,11 +39,8 @@ fn check_delete(delete: &DeleteArgs) -> Result<(), Failure> {
         .advice(format!("{command}\n{}", format_with_separator(keys))))
 }
 
-fn check_put(put: &PutArgs) -> Result<(), Failure> {
-    // With an encoded key, the only positional argument is the value.
-    let has_encoded_key = put.key_b64.is_some() || put.key_hex.is_some();
-    let value = if has_encoded_key { &put.key } else { &put.value };
-    let Some(value) = value else { return Ok(()) };
+/// Fails if `put` would store an option as the value.
+pub(crate) fn check_value(value: &OsString) -> Result<(), Failure> {
     let operands = slice::from_ref(value);
     if !resembles_option(value.as_bytes()) || are_after_separator(operands) {
         return Ok(());

@@ -1,48 +1,4 @@
-//! Command-line arguments for `kvctl cluster`.
-
-use super::{KeyspaceOptions, ProposeOptions};
-use clap::{Args, Subcommand};
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Create a cluster from blank (uninitialized) nodes
-    Init(InitArgs),
-    /// Show the cluster-wide settings
-    #[command(after_help = "Examples:\n  kvctl cluster settings\n  kvctl cluster settings -o json")]
-    Settings,
-    /// Change the cluster-wide settings
-    #[command(after_help = "\
-With a fallback limit, tombstone collection continues while unrelated nodes are down. In exchange,
-a sloppy write fails if too few of its key's replicas and fallbacks are reachable.
-
-Examples:
-  kvctl cluster set --fallbacks-max 4 --dry-run
-  kvctl cluster set --fallbacks-max any --full-mesh-max 256 --yes")]
-    Set {
-        #[command(flatten)]
-        values: ClusterSettingFlags,
-        #[command(flatten)]
-        propose: ProposeOptions,
-    },
-}
-
-/// The settings that `cluster set` can change.
-#[derive(Clone, Copy, Debug, Args)]
-#[group(required = true, multiple = true)]
-pub(crate) struct ClusterSettingFlags {
-    /// Number of fallbacks per region that may store hints for a partition, from 1 to 16. `any`
-    /// removes the limit
-    #[arg(long, value_name = "N|any", value_parser = parse_fallbacks_max)]
-    pub fallbacks_max: Option<u32>,
-    /// Largest number of nodes for which every node stays connected to every other node, from 9 to
-    /// 1024
-    #[arg(long, value_name = "N")]
-    pub full_mesh_max: Option<u32>,
-    /// Downtime after which a node's partitions are copied to other nodes, from 10s to 30d. `off`
-    /// disables automatic re-replication
-    #[arg(long, value_name = "DURATION|off", value_parser = parse_out_after)]
-    pub out_after: Option<u64>,
-}
+//! Parsers for members and cluster settings.
 
 /// Parses the `out_after` setting into milliseconds, where 0 means off. A zero duration is rejected,
 /// because it reads as "immediately". The cluster checks the range.
@@ -67,54 +23,8 @@ pub(crate) fn parse_fallbacks_max(text: &str) -> Result<u32, String> {
     }
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum Debug {
-    /// Print all available cluster diagnostics as one JSON document
-    #[command(after_help = "\
-The bundle contains names, addresses, settings, and each node's events and metrics. It contains no
-user keys or values. Unreachable nodes are listed with the reason.
-
-Examples:
-  kvctl debug bundle > bundle.json")]
-    Bundle,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Every node must be running, blank (not yet in a cluster), and reachable at its address from every
-other node. Prompts for confirmation unless --yes is given.
-
-Examples:
-  kvctl cluster init --name prod n1=10.0.1.1:7400 n2=10.0.1.2:7400 n3=10.0.1.3:7400 --zone a,b,c
-  kvctl cluster init --name try n1=127.0.0.1:7400 --yes")]
-pub(crate) struct InitArgs {
-    /// Name of the cluster
-    #[arg(long, value_name = "NAME")]
-    pub name: String,
-    /// Names and addresses of the initial members
-    #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
-    pub members: Vec<(String, String)>,
-    /// Comma-separated regions, one per member in the order listed. A single region applies to all
-    /// members
-    #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
-    pub region: Vec<String>,
-    /// Comma-separated zones, one per member in the order listed. A single zone applies to all
-    /// members
-    #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
-    pub zone: Vec<String>,
-    /// Comma-separated weights, one per member in the order listed. A single weight applies to all
-    /// members
-    #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
-    pub weight: Vec<u32>,
-    /// Succeed if the cluster already exists with these members and settings
-    #[arg(long)]
-    pub if_not_exists: bool,
-    #[command(flatten)]
-    pub policy: KeyspaceOptions,
-}
-
 /// Parses `NODE=HOST:PORT` into a node name and an address.
-pub(super) fn parse_member(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_member(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, address)) if !name.is_empty() && !address.is_empty() => {
             Ok((name.to_owned(), address.to_owned()))

@@ -287,7 +287,7 @@ fn strip_flag<'a>(text: &'a str, arg: &clap::Arg) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Cli;
+    use crate::commands::{Cli, Dispatch};
     use clap::{CommandFactory, Parser};
     use proptest::prelude::*;
 

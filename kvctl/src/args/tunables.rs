@@ -112,7 +112,7 @@ impl Tunables {
     }
 
     /// Returns the IDs of the flags, for use in an argument group.
-    pub(super) fn arg_ids() -> Vec<Id> {
+    pub(crate) fn arg_ids() -> Vec<Id> {
         let command = Self::augment_args(Command::new("tunables"));
         command.get_arguments().map(|arg| arg.get_id().clone()).collect()
     }

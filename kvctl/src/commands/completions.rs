@@ -4,14 +4,15 @@
 //! Node, keyspace and operation names are fetched from the cluster. They are omitted if the lookup
 //! times out.
 
-use crate::args::{Cli, GlobalArgs};
+use crate::args::GlobalArgs;
+use crate::command::{Properties, READ, Run, TEXT_ONLY};
+use crate::commands::Cli;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output;
-use clap::{Arg, Command, CommandFactory};
-use clap_complete::Shell;
+use crate::output::{self, Schema};
+use clap::{Arg, Args, Command, CommandFactory};
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 use proto::profile::{Profiles, config_path, read_config};
@@ -25,18 +26,35 @@ const COMPLETE_ENV_VAR: &str = "KVCTL_COMPLETE";
 /// tab completion responsive.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Prints the completion script.
-pub(crate) fn run(shell: Shell) -> Result<Exit, Failure> {
-    let mut script = Vec::new();
-    let shells = Shells::builtins();
-    let known = shells.completer(&shell.to_string());
-    let known =
-        known.ok_or_else(|| Failure::internal("completions are not supported for this shell"))?;
-    known
-        .write_registration(COMPLETE_ENV_VAR, "kvctl", "kvctl", "kvctl", &mut script)
-        .map_err(|error| Failure::internal(error.to_string()))?;
-    output::write(&script)?;
-    Ok(Exit::Ok)
+/// Print a shell completion script
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl completions bash > /etc/bash_completion.d/kvctl\n  source <(kvctl completions zsh)"
+)]
+pub(crate) struct CompletionsArgs {
+    /// Shell for which to generate the completion script
+    #[arg(value_enum, value_name = "SHELL")]
+    shell: clap_complete::Shell,
+}
+
+impl Run for CompletionsArgs {
+    const PROPERTIES: Properties = READ.printing(TEXT_ONLY);
+    const SCHEMAS: &[Schema] = &[];
+
+    /// Prints the completion script.
+    async fn run(self, _: &Settings, _: &Connection) -> Result<Exit, Failure> {
+        let shell = self.shell;
+        let mut script = Vec::new();
+        let shells = Shells::builtins();
+        let known = shells.completer(&shell.to_string());
+        let known = known
+            .ok_or_else(|| Failure::internal("completions are not supported for this shell"))?;
+        known
+            .write_registration(COMPLETE_ENV_VAR, "kvctl", "kvctl", "kvctl", &mut script)
+            .map_err(|error| Failure::internal(error.to_string()))?;
+        output::write(&script)?;
+        Ok(Exit::Ok)
+    }
 }
 
 /// Prints completions if kvctl was invoked by the completion script. Returns `true` if the

@@ -1,26 +1,46 @@
 //! `help`: prints the help for a command, the exit codes, or the health conditions.
 
 use crate::args::translate::translate;
+use crate::command::{Properties, READ, Run, TEXT_ONLY};
+use crate::commands::help_groups::build_command_for_help;
 use crate::config::{Settings, StreamProperties};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::{EXIT_CODE_MEANINGS, Exit};
-use crate::help_groups::build_command_for_help;
-use crate::output;
 use crate::output::table::Table;
-use clap::Command;
+use crate::output::{self, Schema};
+use clap::{Args, Command};
 use kvd_conditions::{Definition, Kind, level_name, rank_level};
 use proto::v1::StopEffect;
 use std::cmp::Reverse;
 
-pub(crate) fn run(settings: &Settings, topic: &[String]) -> Result<Exit, Failure> {
-    let text = match topic {
-        [only] if only == "exit-codes" => format_exit_codes(settings.stdout),
-        [only] if only == "conditions" => format_conditions(settings.stdout),
-        [code] if let Some(kind) = Kind::from_code(code) => explain_condition(kind.definition()),
-        path => find_command(path)?.render_long_help().to_string(),
-    };
-    output::write(text.as_bytes())?;
-    Ok(Exit::Ok)
+/// Show help for a command, or list the exit codes
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl help put\n  kvctl help exit-codes\n  kvctl help NODE_DOWN"
+)]
+pub(crate) struct HelpArgs {
+    /// Help topic: a command such as `nodes list`, `exit-codes`, `conditions`, or the code of a condition
+    topic: Vec<String>,
+}
+
+impl Run for HelpArgs {
+    const PROPERTIES: Properties = READ.printing(TEXT_ONLY);
+    const SCHEMAS: &[Schema] = &[];
+
+    async fn run(self, settings: &Settings, _: &Connection) -> Result<Exit, Failure> {
+        let topic = self.topic.as_slice();
+        let text = match topic {
+            [only] if only == "exit-codes" => format_exit_codes(settings.stdout),
+            [only] if only == "conditions" => format_conditions(settings.stdout),
+            [code] if let Some(kind) = Kind::from_code(code) => {
+                explain_condition(kind.definition())
+            }
+            path => find_command(path)?.render_long_help().to_string(),
+        };
+        output::write(text.as_bytes())?;
+        Ok(Exit::Ok)
+    }
 }
 
 fn format_exit_codes(stdout: StreamProperties) -> String {

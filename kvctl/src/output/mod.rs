@@ -3,6 +3,7 @@
 
 pub(crate) mod names;
 pub(crate) mod progress;
+mod schema;
 pub(crate) mod screen;
 pub(crate) mod table;
 
@@ -21,6 +22,7 @@ use std::io::{self, ErrorKind, Write};
 use table::{Table, wrap_text};
 
 pub(crate) use names::Names;
+pub(crate) use schema::Schema;
 
 /// The top-level JSON object that wraps a command's result with its schema name and cluster
 /// metadata.

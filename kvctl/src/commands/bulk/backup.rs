@@ -1,36 +1,38 @@
 //! `backup create|list|verify|restore|prune`: incremental backups in a local directory or in S3.
 
 mod catalog;
-mod create;
+pub(crate) mod create;
 mod dating;
 mod diff;
 mod files;
 mod manifest;
-mod prune;
+pub(crate) mod prune;
 mod records;
-mod restore;
+pub(crate) mod restore;
 mod storage;
 mod throttle;
-mod verify;
+pub(crate) mod verify;
 
-use crate::args::BackupCommand;
+use crate::command::{CHANGE, Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{ClusterName, CommandResult, Envelope, print_note};
+use crate::output::{ClusterName, CommandResult, Envelope, Schema, print_note};
 use crate::time::format_rfc3339;
 use catalog::{Catalog, Entry, StoredBackup, warn_about_unfinished};
+use clap::Args;
 use manifest::{Coverage, Manifest};
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-pub(crate) use prune::PruneDecision;
-pub(crate) use restore::RestorePreview;
-pub(crate) use verify::VerifyReport;
+/// `--keyspace` only filters a backup, so a suggested command must not inherit it.
+const TRANSFER: Properties = Properties { sends_key_requests: true, ..CHANGE };
+
+const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<BackupJson>>("kvctl.backup.list/v1");
 
 /// The JSON summary of a backup, as printed by the `backup` subcommands.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -100,28 +102,29 @@ impl BackupJson {
     }
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    command: BackupCommand,
-) -> Result<Exit, Failure> {
-    match command {
-        BackupCommand::Create { dir, full } => create::run(settings, connection, &dir, full).await,
-        BackupCommand::List { dir } => list_backups(settings, &dir).await,
-        BackupCommand::Verify(args) => verify::run(settings, args).await,
-        BackupCommand::Restore(args) => restore::run(settings, connection, args).await,
-        BackupCommand::Prune(args) => prune::run(settings, args).await,
-    }
-}
-
 fn open_catalog(settings: &Settings, location: &Path) -> Result<Catalog, Failure> {
     Ok(Catalog { storage: storage::open(location, settings.timeout)? })
 }
 
-async fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
-    let catalog = open_catalog(settings, dir)?;
-    let settings = settings.clone();
-    storage::run_blocking(move || print_catalog(&settings, &catalog)).await
+/// List the backups in a directory
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl backup list backups")]
+pub(crate) struct ListBackupsArgs {
+    /// Directory or s3://BUCKET/PREFIX that holds the backups
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+}
+
+impl Run for ListBackupsArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
+
+    async fn run(self, settings: &Settings, _: &Connection) -> Result<Exit, Failure> {
+        let dir = self.dir.as_path();
+        let catalog = open_catalog(settings, dir)?;
+        let settings = settings.clone();
+        storage::run_blocking(move || print_catalog(&settings, &catalog)).await
+    }
 }
 
 fn print_catalog(settings: &Settings, catalog: &Catalog) -> Result<Exit, Failure> {
@@ -144,7 +147,7 @@ fn print_catalog(settings: &Settings, catalog: &Catalog) -> Result<Exit, Failure
             Entry::Unreadable(failure) => unreadable.push(failure.report(settings.error_format())),
         }
     }
-    print_backups(settings, "kvctl.backup.list/v1", &listed)?;
+    print_backups(settings, LIST_SCHEMA.name, &listed)?;
     Ok(Exit::from_outcomes(listed.len() as u64, &unreadable))
 }
 

@@ -1,7 +1,7 @@
 //! `dump`: exports a keyspace as JSON, files, hashes or key names.
 
 use crate::args::format::Format;
-use crate::args::{DumpArgs, DumpCheck};
+use crate::command::{Properties, READ_KEYS, Run, TEXT_ONLY};
 use crate::commands::bulk::tree;
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::data::gaps::describe_gaps;
@@ -14,11 +14,17 @@ use crate::exit::Exit;
 use crate::name_guard::NameGuard;
 use crate::output::names::append_name;
 use crate::output::progress::{Progress, ProgressTotals};
-use crate::{context, key, output, value};
+use crate::output::{self, Schema};
+use crate::{context, key, value};
 use bytes::Bytes;
+use clap::{Args, ValueEnum};
 use proto::v1::{ScanItem, Scope, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+const SCHEMA: Schema = Schema::bare::<Line>("kvctl.dump/v1");
 
 /// One value in a dump, in the format that `load` reads. Siblings appear as separate lines with the
 /// same key and context.
@@ -43,44 +49,105 @@ struct Dumper<'a> {
     names: NameGuard,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: DumpArgs,
-) -> Result<Exit, Failure> {
-    let gaps = prepare_scan(settings, connection).await?;
-    let mut progress = Progress::new(settings, "dump", None);
-    let mut dumper = Dumper {
-        settings,
-        args: &args,
-        prefix: key::parse_prefix(args.prefix.clone()),
-        tally: ProgressTotals::default(),
-        names: NameGuard::default(),
-    };
-    let pages = FullScan::new(connection);
-    let filter = dumper.build_scan_filter();
-    let mut cursor = Bytes::new();
-    loop {
-        let page = pages.fetch_page(settings, &filter, &cursor).await.map_err(|failure| {
-            let keys = dumper.tally.keys;
-            failure
-                .state(format!("the dump is incomplete; {keys} keys were dumped before the error"))
-        });
-        let page = match page {
-            Ok(page) => page,
-            Err(failure) => {
-                progress.finish();
-                return Err(failure);
-            }
-        };
-        progress.suspend(|| dumper.emit_page(&page.items))?;
-        progress.show(&dumper.tally);
-        if page.next.is_empty() {
-            break;
+/// Export a keyspace as JSON or as a directory tree
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Prints one line per value: {\"key_b64\":…,\"value_b64\":…,\"context\":…}. With -o name, prints only
+the keys. Siblings appear as consecutive lines with the same key and context. Exits 12 if part of
+the keyspace could not be read from enough replicas.
+
+Examples:
+  kvctl dump > backup.jsonl
+  kvctl dump --prefix www/ --tree /srv/copy      # the reverse of load --tree --prefix
+  diff <(kvctl dump --hash) <(kvctl --endpoint other:7400 dump --hash)")]
+pub(crate) struct DumpArgs {
+    /// Dump only keys with this prefix
+    #[arg(long, value_name = "TEXT")]
+    pub prefix: Option<OsString>,
+    /// Dump only the keys in the partition with this number
+    #[arg(long, value_name = "N")]
+    pub partition: Option<u32>,
+    /// Write each value to its own file under DIR. The file path is the key with the --prefix text
+    /// removed
+    #[arg(long, value_name = "DIR", conflicts_with = "hash")]
+    pub tree: Option<PathBuf>,
+    /// Write files even for the keys that fail the named checks (requires --tree)
+    #[arg(
+        long,
+        value_enum,
+        value_name = "CHECK",
+        value_delimiter = ',',
+        requires = "tree",
+        conflicts_with = "hash"
+    )]
+    pub force: Vec<DumpCheck>,
+    /// Print the SHA-256 digest and key of each value instead of its contents. The output is in
+    /// token (key hash) order
+    #[arg(long)]
+    pub hash: bool,
+    /// Number of keys to fetch per request
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub page: u16,
+}
+
+/// A check of `dump` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum DumpCheck {
+    /// Write values that expire, although a file does not record the expiry
+    Expiry,
+    /// Write Redis collections, although a file does not record the type
+    Type,
+}
+
+impl Run for DumpArgs {
+    const PROPERTIES: Properties =
+        READ_KEYS.printing(&[Format::Jsonl, Format::Json, Format::Name, Format::Name0]);
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    fn properties(&self) -> Properties {
+        if self.hash || self.tree.is_some() {
+            READ_KEYS.printing(TEXT_ONLY)
+        } else {
+            Self::PROPERTIES
         }
-        cursor = page.next;
     }
-    Ok(dumper.finish(&progress, pages.incomplete_error("dump").or(gaps)))
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let gaps = prepare_scan(settings, connection).await?;
+        let mut progress = Progress::new(settings, "dump", None);
+        let mut dumper = Dumper {
+            settings,
+            args: &self,
+            prefix: key::parse_prefix(self.prefix.clone()),
+            tally: ProgressTotals::default(),
+            names: NameGuard::default(),
+        };
+        let pages = FullScan::new(connection);
+        let filter = dumper.build_scan_filter();
+        let mut cursor = Bytes::new();
+        loop {
+            let page = pages.fetch_page(settings, &filter, &cursor).await.map_err(|failure| {
+                let keys = dumper.tally.keys;
+                failure.state(format!(
+                    "the dump is incomplete; {keys} keys were dumped before the error"
+                ))
+            });
+            let page = match page {
+                Ok(page) => page,
+                Err(failure) => {
+                    progress.finish();
+                    return Err(failure);
+                }
+            };
+            progress.suspend(|| dumper.emit_page(&page.items))?;
+            progress.show(&dumper.tally);
+            if page.next.is_empty() {
+                break;
+            }
+            cursor = page.next;
+        }
+        Ok(dumper.finish(&progress, pages.incomplete_error("dump").or(gaps)))
+    }
 }
 
 /// Extends the scan to every region unless the user asked for a local dump. Returns the error to

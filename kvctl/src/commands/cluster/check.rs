@@ -5,8 +5,8 @@ mod placement;
 mod production;
 
 use super::safety;
-use crate::args::CheckArgs;
-use crate::args::rule::Rule;
+use crate::args::rule::{Rule, parse_rule};
+use crate::command::{Properties, READ, Run};
 use crate::commands::cluster::{conditions, fresh_view, nodes};
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -14,8 +14,9 @@ use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
 use crate::poller::Poller;
+use clap::Args;
 use kvd_conditions::{Kind, format_remedy};
 use proto::duration;
 use proto::format::counted;
@@ -25,6 +26,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+const SCHEMA: Schema = Schema::enveloped::<Report>("kvctl.check/v1");
 
 /// The largest page of named nodes for which a sparse cluster reports complete lag.
 const DETAILED_NODES_MAX: usize = 4;
@@ -94,41 +97,99 @@ struct Margin {
     spare: i64,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: CheckArgs,
-) -> Result<Exit, Failure> {
-    if !args.ignore.is_empty() && !args.require.iter().any(|rule| matches!(rule, Rule::Healthy)) {
-        return Err(Failure::usage("--ignore requires the rule `healthy`").why(
-            "the other rules do not evaluate conditions, so the option would have no effect",
-        ));
-    }
-    let mut poller = Poller::awaiting_startup(settings.wait_timeout);
-    loop {
-        let inputs = fetch_inputs(connection, &args.require).await;
-        let inputs = inputs.map(|inputs| CheckInputs { ignored: args.ignore.clone(), ..inputs });
-        let inputs = match args.wait {
-            true => poller.handle_poll_result(connection, inputs).await?,
-            false => Some(inputs?),
-        };
-        let findings =
-            inputs.as_ref().map(|inputs| evaluate_rules(inputs, &args.require)).transpose()?;
-        let ok = findings.iter().flatten().all(|finding| finding.ok) && findings.is_some();
-        if !ok && args.wait && poller.sleep_until_next_poll().await {
-            continue;
+/// Check the cluster against health rules (exit code 11 if any fails)
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Exits 0 if every rule holds, and 11 otherwise. Rules:
+  healthy              every condition is a notice or is ignored
+  ring-agreed          all live nodes report the same layout version
+  margin>=N            every key can lose N more replicas and still meet R and W
+  lag<TIME             no node is missing a write older than TIME
+  checked<TIME         every node was verified in sync with its peers within TIME
+  no-ops               no operation is moving data
+  safe-to-lose:REGION  the other regions keep their quorums without REGION
+  safe-to-stop:NODE    stopping NODE would not cause requests to fail
+  fault-tolerant       every keyspace's R and W tolerate the loss of a replica
+  zone-spread          every such keyspace also tolerates the loss of a zone
+  n-confirmed          no keyspace has an unconfirmed N below 3 in a region with 3 nodes
+  disk-headroom        no disk would exceed --disk-warn-percent after the loss of a node
+  clocks-agreed        no node's clock differs from those of its peers
+  certs>TIME           no node certificate or CA expires within TIME
+  trust-agreed         all nodes have the same CAs and access rules
+  same-version         all nodes run the same build, and its features are active
+  gc-unblocked         nothing blocks tombstone collection
+  resources            no recent connection limit, overload or DNS failure, and enough page cache
+  backup<TIME          every keyspace has a complete backup newer than TIME
+
+Examples:
+  kvctl check
+  kvctl check --require 'healthy,no-ops,lag<10s'
+  kvctl check --ignore HOT_KEY,NODE_DRAINED
+  kvctl check --require safe-to-stop:n4 --wait --timeout 10m && ssh n4 systemctl restart kvd")]
+pub(crate) struct CheckArgs {
+    /// Comma-separated health rules that the cluster must satisfy
+    #[arg(long, value_name = "RULE,…", value_delimiter = ',', default_value = "healthy", value_parser = parse_rule)]
+    pub require: Vec<Rule>,
+    /// Comma-separated condition codes that the `healthy` rule ignores; see `kvctl help conditions`
+    #[arg(long, value_name = "CODE,…", value_delimiter = ',', value_parser = parse_ignored_condition)]
+    pub ignore: Vec<Kind>,
+    /// Repeat the check until the cluster satisfies all rules or --timeout expires
+    #[arg(long)]
+    pub wait: bool,
+}
+
+fn parse_ignored_condition(code: &str) -> Result<Kind, String> {
+    match Kind::from_code(code) {
+        None => {
+            Err("no condition has this code; to list the codes, run: kvctl help conditions".into())
         }
-        return match (inputs, findings) {
-            (Some(inputs), Some(findings)) => {
-                print_results(settings, "kvctl.check/v1", &inputs.view, findings)
+        Some(Kind::NodeStateUnknown | Kind::NodeSuspect | Kind::NodeBlank | Kind::Unclassified) => {
+            Err("this condition means that the cluster's health is not known yet, so it cannot be \
+                 ignored; use --wait to wait for it to clear"
+                .into())
+        }
+        Some(kind) => Ok(kind),
+    }
+}
+
+impl Run for CheckArgs {
+    const PROPERTIES: Properties = READ.waiting();
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        if !self.ignore.is_empty() && !self.require.iter().any(|rule| matches!(rule, Rule::Healthy))
+        {
+            return Err(Failure::usage("--ignore requires the rule `healthy`").why(
+                "the other rules do not evaluate conditions, so the option would have no effect",
+            ));
+        }
+        let mut poller = Poller::awaiting_startup(settings.wait_timeout);
+        loop {
+            let inputs = fetch_inputs(connection, &self.require).await;
+            let inputs =
+                inputs.map(|inputs| CheckInputs { ignored: self.ignore.clone(), ..inputs });
+            let inputs = match self.wait {
+                true => poller.handle_poll_result(connection, inputs).await?,
+                false => Some(inputs?),
+            };
+            let findings =
+                inputs.as_ref().map(|inputs| evaluate_rules(inputs, &self.require)).transpose()?;
+            let ok = findings.iter().flatten().all(|finding| finding.ok) && findings.is_some();
+            if !ok && self.wait && poller.sleep_until_next_poll().await {
+                continue;
             }
-            _ => Err(Failure::new(
-                Exit::TimedOut,
-                "WAIT_TIMED_OUT",
-                "no node responded before the timeout",
-            )
-            .why(poller.last_error())),
-        };
+            return match (inputs, findings) {
+                (Some(inputs), Some(findings)) => {
+                    print_results(settings, SCHEMA.name, &inputs.view, findings)
+                }
+                _ => Err(Failure::new(
+                    Exit::TimedOut,
+                    "WAIT_TIMED_OUT",
+                    "no node responded before the timeout",
+                )
+                .why(poller.last_error())),
+            };
+        }
     }
 }
 

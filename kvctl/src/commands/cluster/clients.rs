@@ -1,7 +1,7 @@
 //! `clients`: shows the clients and keys that cause the load.
 
-use crate::args::ClientsArgs;
 use crate::args::format::Format;
+use crate::command::{Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::default_limit::default_limit;
@@ -9,17 +9,20 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::{Cell, Table};
-use crate::output::{self, CommandResult, Envelope, warn_incomplete, warn_truncated};
+use crate::output::{self, CommandResult, Envelope, Schema, warn_incomplete, warn_truncated};
+use clap::Args;
 use proto::traffic::{self, Section};
 use proto::v1::{GetTrafficRequest, TrafficReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::enveloped::<TrafficJson>("kvctl.clients/v1");
+
 /// The default number of rows in each table on a terminal.
 const TABLE_ROWS: u32 = 10;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct TrafficJson {
+struct TrafficJson {
     nodes: u32,
     /// The number of nodes that the figures cover.
     nodes_reporting: u32,
@@ -91,63 +94,84 @@ struct RejectionJson {
     ago_ms: u64,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: ClientsArgs,
-) -> Result<Exit, Failure> {
-    let view = connection.fetch_metadata().await?;
-    let keyspace =
-        if settings.has_keyspace_flag { settings.keyspace.clone() } else { String::new() };
-    let mut report =
-        fetch(connection, GetTrafficRequest { node: args.node.unwrap_or_default(), keyspace })
-            .await?;
-    let rows = args.limit.or(default_limit(settings, TABLE_ROWS)).unwrap_or(u32::MAX);
-    let limit = rows as usize;
-    let lengths = [
-        report.clients.len(),
-        report.hot_keys.len(),
-        report.large_keys.len(),
-        report.slow_requests.len(),
-        report.redis_rejections.len(),
-    ];
-    let is_truncated = lengths.into_iter().any(|length| length > limit);
-    report.clients.truncate(limit);
-    report.hot_keys.truncate(limit);
-    report.large_keys.truncate(limit);
-    report.slow_requests.truncate(limit);
-    report.redis_rejections.truncate(limit);
-    let sections = traffic::sections(&report);
-    let coverage = traffic::describe_coverage(&report);
-    let names =
-        std::collections::BTreeSet::from_iter(report.clients.iter().map(|it| it.client.clone()));
-    let envelope = &Envelope::from_view("kvctl.clients/v1", &view, to_json(report))
-        .with_truncation(is_truncated);
-    CommandResult {
-        envelope,
-        heading: String::new(),
-        table: build_table(&sections[0]),
-        names: names.into_iter().collect(),
-    }
-    .print(settings)?;
-    if matches!(settings.format, Format::Table | Format::Wide) {
-        for section in &sections[1..] {
-            let table = build_table(section).render_aligned(true, false);
-            output::write(format!("\n{}:\n{table}", section.title).as_bytes())?;
+/// Show the clients and keys that cause the load
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Rates cover the last 5 to 10 seconds. The output also lists rejected Redis commands,
+hot keys, slow requests and the largest values that were recently read or written.
+
+Examples:
+  kvctl clients
+  kvctl clients --node n2 -k default
+  kvctl clients -o json | jq '.data.clients[0]'")]
+pub(crate) struct ClientsArgs {
+    /// Show only the requests that this node received
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+    /// Maximum number of rows in each list, up to 100 [default: all, or 10 in a table on a terminal]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub limit: Option<u32>,
+}
+
+impl Run for ClientsArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let view = connection.fetch_metadata().await?;
+        let keyspace =
+            if settings.has_keyspace_flag { settings.keyspace.clone() } else { String::new() };
+        let mut report =
+            fetch(connection, GetTrafficRequest { node: self.node.unwrap_or_default(), keyspace })
+                .await?;
+        let rows = self.limit.or(default_limit(settings, TABLE_ROWS)).unwrap_or(u32::MAX);
+        let limit = rows as usize;
+        let lengths = [
+            report.clients.len(),
+            report.hot_keys.len(),
+            report.large_keys.len(),
+            report.slow_requests.len(),
+            report.redis_rejections.len(),
+        ];
+        let is_truncated = lengths.into_iter().any(|length| length > limit);
+        report.clients.truncate(limit);
+        report.hot_keys.truncate(limit);
+        report.large_keys.truncate(limit);
+        report.slow_requests.truncate(limit);
+        report.redis_rejections.truncate(limit);
+        let sections = traffic::sections(&report);
+        let coverage = traffic::describe_coverage(&report);
+        let names = std::collections::BTreeSet::from_iter(
+            report.clients.iter().map(|it| it.client.clone()),
+        );
+        let envelope =
+            &Envelope::from_view(SCHEMA.name, &view, to_json(report)).with_truncation(is_truncated);
+        CommandResult {
+            envelope,
+            heading: String::new(),
+            table: build_table(&sections[0]),
+            names: names.into_iter().collect(),
         }
+        .print(settings)?;
+        if matches!(settings.format, Format::Table | Format::Wide) {
+            for section in &sections[1..] {
+                let table = build_table(section).render_aligned(true, false);
+                output::write(format!("\n{}:\n{table}", section.title).as_bytes())?;
+            }
+        }
+        if is_truncated {
+            warn_truncated(rows);
+        }
+        let Some(coverage) = coverage else { return Ok(Exit::Ok) };
+        // A sparse cluster reports a sample of its nodes even if all of them are up.
+        if view.sparse {
+            warn_incomplete(&coverage);
+            return Ok(Exit::Ok);
+        }
+        Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report their clients")
+            .why(coverage)
+            .advice("kvctl status"))
     }
-    if is_truncated {
-        warn_truncated(rows);
-    }
-    let Some(coverage) = coverage else { return Ok(Exit::Ok) };
-    // A sparse cluster reports a sample of its nodes even if all of them are up.
-    if view.sparse {
-        warn_incomplete(&coverage);
-        return Ok(Exit::Ok);
-    }
-    Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report their clients")
-        .why(coverage)
-        .advice("kvctl status"))
 }
 
 async fn fetch(

@@ -1,13 +1,15 @@
 //! `debug bundle`: collects cluster diagnostics in one document for a bug report.
 
+use crate::command::{JSON_ONLY, Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::views::Freshness;
 use crate::connection::{Connection, verify_address};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http::HttpDialer;
-use crate::output::{self, Envelope};
+use crate::output::{self, Envelope, Schema};
 use bytes::Bytes;
+use clap::Args;
 use hyper::Method;
 use proto::bearer::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use proto::format::hex;
@@ -19,6 +21,8 @@ use serde_json::Value;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
+
+const SCHEMA: Schema = Schema::enveloped::<Bundle>("kvctl.debug.bundle/v1");
 
 /// The kvctl commands that report cluster-wide state. The debug bundle runs each of them once,
 /// against a single node.
@@ -79,32 +83,44 @@ struct Metrics {
     error: String,
 }
 
-pub(crate) async fn collect_bundle(
-    settings: &Settings,
-    connection: &Connection,
-) -> Result<Exit, Failure> {
-    let page = NodePage { limit: SPARSE_NODES_MAX, ..Default::default() };
-    let view = connection.fetch_page_or_mesh(Freshness::Recent, &page).await?;
-    let (mut answers, mut metrics) = (Vec::new(), Vec::new());
-    for command in CLUSTER_COMMANDS {
-        answers.push(run_command(settings, &view, command, None).await);
-    }
-    for node in &view.nodes {
-        for command in PER_NODE_COMMANDS {
-            answers.push(
-                run_command(settings, &view, command, Some((&node.name, &node.address))).await,
-            );
+/// Print all available cluster diagnostics as one JSON document
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The bundle contains names, addresses, settings, and each node's events and metrics. It contains no
+user keys or values. Unreachable nodes are listed with the reason.
+
+Examples:
+  kvctl debug bundle > bundle.json")]
+pub(crate) struct BundleArgs;
+
+impl Run for BundleArgs {
+    const PROPERTIES: Properties = READ.printing(JSON_ONLY);
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let page = NodePage { limit: SPARSE_NODES_MAX, ..Default::default() };
+        let view = connection.fetch_page_or_mesh(Freshness::Recent, &page).await?;
+        let (mut answers, mut metrics) = (Vec::new(), Vec::new());
+        for command in CLUSTER_COMMANDS {
+            answers.push(run_command(settings, &view, command, None).await);
         }
-        let (text, error) = match fetch_metrics(settings, &view, &node.address).await {
-            Ok(text) => (text, String::new()),
-            Err(error) => (String::new(), error),
-        };
-        metrics.push(Metrics { node: node.name.clone(), text, error });
+        for node in &view.nodes {
+            for command in PER_NODE_COMMANDS {
+                answers.push(
+                    run_command(settings, &view, command, Some((&node.name, &node.address))).await,
+                );
+            }
+            let (text, error) = match fetch_metrics(settings, &view, &node.address).await {
+                Ok(text) => (text, String::new()),
+                Err(error) => (String::new(), error),
+            };
+            metrics.push(Metrics { node: node.name.clone(), text, error });
+        }
+        let bundle = Bundle { answers, metrics };
+        let envelope = Envelope::from_view(SCHEMA.name, &view, bundle);
+        output::write(output::to_pretty_json(&envelope)?.as_bytes())?;
+        Ok(Exit::Ok)
     }
-    let bundle = Bundle { answers, metrics };
-    let envelope = Envelope::from_view("kvctl.debug.bundle/v1", &view, bundle);
-    output::write(output::to_pretty_json(&envelope)?.as_bytes())?;
-    Ok(Exit::Ok)
 }
 
 /// Runs a kvctl command as a subprocess and captures its output. If the command fails, the failure

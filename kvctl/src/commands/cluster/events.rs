@@ -1,22 +1,26 @@
 //! `events`: lists the recent events that the nodes recorded.
 
-use crate::args::EventsArgs;
 use crate::args::format::Format;
+use crate::args::units::parse_duration;
+use crate::command::{Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope, Names, to_json_line, warn_incomplete};
+use crate::output::{self, CommandResult, Envelope, Names, Schema, to_json_line, warn_incomplete};
 use crate::poller::Poller;
 use crate::printable::escape_control_chars;
 use crate::time::{format_rfc3339, now_ms};
+use clap::Args;
 use proto::natural;
 use proto::v1::{Event, EventsReply, EventsRequest, Level};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+const SCHEMA: Schema = Schema::enveloped::<Vec<ObservedEvent>>("kvctl.events/v1");
 
 /// Polling interval for `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +34,7 @@ const RETAINED_EVENTS: usize = 1024;
 
 /// An event and the nodes that observed it.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
-pub(crate) struct ObservedEvent {
+struct ObservedEvent {
     /// The time at which the event was first observed, according to the clock of the node that
     /// observed it.
     at: String,
@@ -41,39 +45,76 @@ pub(crate) struct ObservedEvent {
     text: String,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    EventsArgs { follow, since, node }: EventsArgs,
-) -> Result<Exit, Failure> {
-    let node = node.unwrap_or_default();
-    let since = since.map(|ago| now_ms().saturating_sub(ago.as_millis() as u64));
-    let mut last = EventCursor { from_ms: since.unwrap_or(0), ..EventCursor::default() };
-    let reply = fetch_events(connection, &node, last.from_ms).await?;
-    let errors: Vec<String> = collect_node_errors(&reply);
-    let is_truncated = reply.nodes.iter().any(|node| has_discarded_events(&node.events));
-    if is_truncated {
-        warn_incomplete(&format!(
-            "output truncated to the last {RETAINED_EVENTS} events of each node"
-        ));
-    }
-    let seen = merge_events(last.take_new_events(reply));
-    if !follow {
-        print_table(settings, seen, is_truncated)?;
-        if errors.is_empty() {
-            return Ok(Exit::Ok);
+/// Show recent cluster events
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each node keeps its last 1024 events in memory until it restarts. An event that several nodes
+observed at about the same time is shown once, with the nodes that observed it.
+
+Examples:
+  kvctl events
+  kvctl events --since 10m --node n2
+  kvctl events --follow -o jsonl | jq 'select(.level != \"ok\")'")]
+pub(crate) struct EventsArgs {
+    /// Keep running and print new events as they occur
+    #[arg(long)]
+    pub follow: bool,
+    /// Show only events newer than this duration, such as 10m
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub since: Option<Duration>,
+    /// Show only events observed by this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+}
+
+impl Run for EventsArgs {
+    const PROPERTIES: Properties =
+        READ.printing(&[Format::Table, Format::Wide, Format::Json, Format::Jsonl, Format::Tsv]);
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    fn properties(&self) -> Properties {
+        if self.follow {
+            READ.printing(&[Format::Table, Format::Jsonl]).streaming()
+        } else {
+            Self::PROPERTIES
         }
-        return Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be queried")
-            .why(errors.join("; ")));
     }
-    errors.iter().for_each(|reason| warn_incomplete(&format!("no response: {reason}")));
-    print_lines(settings, &seen)?;
-    let mut poller = Poller::new(None);
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let answer = fetch_events(connection, &node, last.since_ms()).await;
-        if let Some(reply) = poller.handle_poll_result(connection, answer).await? {
-            print_lines(settings, &merge_events(last.take_new_events(reply)))?;
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let Self { follow, since, node } = self;
+        let node = node.unwrap_or_default();
+        let since = since.map(|ago| now_ms().saturating_sub(ago.as_millis() as u64));
+        let mut last = EventCursor { from_ms: since.unwrap_or(0), ..EventCursor::default() };
+        let reply = fetch_events(connection, &node, last.from_ms).await?;
+        let errors: Vec<String> = collect_node_errors(&reply);
+        let is_truncated = reply.nodes.iter().any(|node| has_discarded_events(&node.events));
+        if is_truncated {
+            warn_incomplete(&format!(
+                "output truncated to the last {RETAINED_EVENTS} events of each node"
+            ));
+        }
+        let seen = merge_events(last.take_new_events(reply));
+        if !follow {
+            print_table(settings, seen, is_truncated)?;
+            if errors.is_empty() {
+                return Ok(Exit::Ok);
+            }
+            return Err(Failure::new(
+                Exit::Partial,
+                "INCOMPLETE",
+                "some nodes could not be queried",
+            )
+            .why(errors.join("; ")));
+        }
+        errors.iter().for_each(|reason| warn_incomplete(&format!("no response: {reason}")));
+        print_lines(settings, &seen)?;
+        let mut poller = Poller::new(None);
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let answer = fetch_events(connection, &node, last.since_ms()).await;
+            if let Some(reply) = poller.handle_poll_result(connection, answer).await? {
+                print_lines(settings, &merge_events(last.take_new_events(reply)))?;
+            }
         }
     }
 }
@@ -178,7 +219,7 @@ fn print_table(
         ]);
     }
     let answer = CommandResult {
-        envelope: &Envelope::without_cluster("kvctl.events/v1", seen).with_truncation(is_truncated),
+        envelope: &Envelope::without_cluster(SCHEMA.name, seen).with_truncation(is_truncated),
         heading: String::new(),
         table: table.with_optional_columns(&["SEEN BY"]),
         names: Names::default(),

@@ -2,21 +2,25 @@
 
 use super::{ring, ring_svg};
 use crate::args::format::Format;
+use crate::command::{Properties, READ_KEYSPACE, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
-use crate::output::{self, Envelope, print_json};
+use crate::output::{self, Envelope, Schema, print_json};
+use clap::Args;
 use proto::format::hex;
 use proto::natural;
 use proto::v1::{LayoutView, Member};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::enveloped::<Layout>("kvctl.ring.export/v1");
+
 /// A cluster layout: the members and their partition assignments.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Layout {
+struct Layout {
     layout: String,
     parents: Vec<String>,
     /// Base-2 logarithm of the partition count. The first `partition_bits` bits of a key's MD5 hash
@@ -78,24 +82,36 @@ struct AssignmentTableJson {
     partitions: Vec<Vec<String>>,
 }
 
-pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
-    let layout = ring::fetch_layout(connection).await?;
-    if settings.format == Format::Svg {
-        let keyspace = ring::find_keyspace(&layout, &settings.keyspace)?;
-        let drawn = ring_svg::render(
-            &layout,
-            keyspace,
-            ring::find_assignment_table(&layout, keyspace.n, &keyspace.regions)?,
-        )?;
-        return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
+/// Export the layout (members, keyspaces and partition assignments) as JSON or SVG
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl ring export > ring.json\n  kvctl ring export | jq -c \
+             '.data.tables[0].partitions[65]'    # replicas of partition 65\n  kvctl ring export \
+             -o svg -k default > ring.svg")]
+pub(crate) struct ExportRingArgs;
+
+impl Run for ExportRingArgs {
+    const PROPERTIES: Properties =
+        READ_KEYSPACE.printing(&[Format::Json, Format::Jsonl, Format::Svg]);
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let view = connection.fetch_view().await?;
+        let layout = ring::fetch_layout(connection).await?;
+        if settings.format == Format::Svg {
+            let keyspace = ring::find_keyspace(&layout, &settings.keyspace)?;
+            let drawn = ring_svg::render(
+                &layout,
+                keyspace,
+                ring::find_assignment_table(&layout, keyspace.n, &keyspace.regions)?,
+            )?;
+            return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
+        }
+        let mut envelope = Envelope::from_view(SCHEMA.name, &view, build_layout_json(&layout)?);
+        // The ring may have changed between the two requests.
+        envelope.ring = layout.layout.as_ref().map(|layout| layout.depth.to_string());
+        print_json(settings, &envelope)?;
+        Ok(Exit::Ok)
     }
-    let mut envelope =
-        Envelope::from_view("kvctl.ring.export/v1", &view, build_layout_json(&layout)?);
-    // The ring may have changed between the two requests.
-    envelope.ring = layout.layout.as_ref().map(|layout| layout.depth.to_string());
-    print_json(settings, &envelope)?;
-    Ok(Exit::Ok)
 }
 
 fn build_layout_json(layout: &LayoutView) -> Result<Layout, Failure> {

@@ -4,22 +4,26 @@
 use super::op_calls;
 use super::op_view::{state_name, user_given_name};
 use super::status::format_cluster_header;
+use crate::command::{Properties, READ_KEYSPACE, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
 use crate::time::format_rfc3339;
+use clap::Args;
 use proto::format::hex;
 use proto::v1::{ClusterView, Op, OpsAction};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::enveloped::<Vec<RingVersion>>("kvctl.ring.history/v1");
+
 /// The JSON output for a past or current ring version. A field is null if the cluster no longer
 /// retains that information.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct RingVersion {
+struct RingVersion {
     ring: String,
     layout: String,
     /// Whether this is the ring that the connected node currently uses.
@@ -35,35 +39,49 @@ pub(crate) struct RingVersion {
     lines: Vec<String>,
 }
 
-pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let ops = op_calls::send_action(connection, OpsAction::List, "", None).await?.ops;
-    let view = connection.fetch_overview().await?;
-    let rings = build_ring_history(&view, &ops);
-    let mut table = Table::new(&["LAYOUT", "ID", "SINCE", "OP", "STATE", "BY", "CHANGES"])
-        .with_tsv_name("CHANGES", "what")
-        .with_tsv_name("LAYOUT", "ring")
-        .with_tsv_name("ID", "layout")
-        .with_optional_columns(&["ID", "BY", "STATE", "OP"]);
-    for it in &rings {
-        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-        table.add_row(vec![
-            it.ring.as_str().into(),
-            Cell::abbreviated(&it.layout, it.layout.get(..8).unwrap_or(&it.layout)),
-            or_dash(&it.at).into(),
-            or_dash(&it.op).into(),
-            it.state.unwrap_or("-").into(),
-            or_dash(&it.by).into(),
-            if it.lines.is_empty() { "-".into() } else { it.lines.join("; ").into() },
-        ]);
+/// List past layout versions with their activation times and the operations that created them
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The cluster retains its last 64 operations. Older layout versions are not \
+             listed.\n\nExamples:\n  kvctl ring history\n  kvctl ring history -o json | jq -r \
+             '.data[0].lines[]'"
+)]
+pub(crate) struct RingHistoryArgs;
+
+impl Run for RingHistoryArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let ops = op_calls::send_action(connection, OpsAction::List, "", None).await?.ops;
+        let view = connection.fetch_overview().await?;
+        let rings = build_ring_history(&view, &ops);
+        let mut table = Table::new(&["LAYOUT", "ID", "SINCE", "OP", "STATE", "BY", "CHANGES"])
+            .with_tsv_name("CHANGES", "what")
+            .with_tsv_name("LAYOUT", "ring")
+            .with_tsv_name("ID", "layout")
+            .with_optional_columns(&["ID", "BY", "STATE", "OP"]);
+        for it in &rings {
+            let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+            table.add_row(vec![
+                it.ring.as_str().into(),
+                Cell::abbreviated(&it.layout, it.layout.get(..8).unwrap_or(&it.layout)),
+                or_dash(&it.at).into(),
+                or_dash(&it.op).into(),
+                it.state.unwrap_or("-").into(),
+                or_dash(&it.by).into(),
+                if it.lines.is_empty() { "-".into() } else { it.lines.join("; ").into() },
+            ]);
+        }
+        let answer = CommandResult {
+            heading: format_cluster_header(&view),
+            table,
+            names: rings.iter().map(|it| it.ring.clone()).collect(),
+            envelope: &Envelope::from_view(SCHEMA.name, &view, rings),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
     }
-    let answer = CommandResult {
-        heading: format_cluster_header(&view),
-        table,
-        names: rings.iter().map(|it| it.ring.clone()).collect(),
-        envelope: &Envelope::from_view("kvctl.ring.history/v1", &view, rings),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
 }
 
 /// Returns the ring versions, newest first. The current version is always included, even if `ops`

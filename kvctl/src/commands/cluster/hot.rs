@@ -2,22 +2,25 @@
 
 use super::fresh_view;
 use super::nodes::unknown_node_error;
-use crate::args;
+use crate::command::{Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, Names};
+use crate::output::{CommandResult, Envelope, Names, Schema};
+use clap::Args;
 use proto::v1::{HotGroup, NodeState, NodeStats, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
+const SCHEMA: Schema = Schema::enveloped::<Vec<HotEntry>>("kvctl.hot/v1");
+
 /// The JSON output for a key or key group that receives many of one node's requests.
 #[derive(Debug, PartialEq, JsonSchema, Serialize)]
-pub(crate) struct HotEntry {
+struct HotEntry {
     node: String,
     keyspace: String,
     /// The key group's prefix. Null for a single key, and if the prefix is not UTF-8.
@@ -36,36 +39,53 @@ pub(crate) struct HotEntry {
     limits: bool,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: args::HotArgs,
-) -> Result<Exit, Failure> {
-    let mut view = match &args.node {
-        Some(name) => fresh_view::fetch_nodes(connection, &[name.as_str()]).await?,
-        None => fresh_view::fetch(connection).await?,
-    };
-    if let Some(name) = &args.node {
-        if !view.nodes.iter().any(|node| node.name == *name) {
-            return Err(unknown_node_error(&view, name));
+/// Show the most frequently requested keys and key groups
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each node samples the requests of about the last 30 seconds, including requests from other nodes. A
+key or key group is stored only on its replicas, so adding nodes does not help if it accounts for
+most of their requests.
+
+Examples:
+  kvctl hot
+  kvctl hot --node n2 -o json | jq '.data[] | select(.share_ratio > 0.5)'")]
+pub(crate) struct HotArgs {
+    /// Show only the hot keys and key groups on this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+}
+
+impl Run for HotArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let mut view = match &self.node {
+            Some(name) => fresh_view::fetch_nodes(connection, &[name.as_str()]).await?,
+            None => fresh_view::fetch(connection).await?,
+        };
+        if let Some(name) = &self.node {
+            if !view.nodes.iter().any(|node| node.name == *name) {
+                return Err(unknown_node_error(&view, name));
+            }
+            view.nodes.retain(|node| node.name == *name);
         }
-        view.nodes.retain(|node| node.name == *name);
-    }
-    let hottest: Vec<HotEntry> = view.nodes.iter().flat_map(collect_hot_entries).collect();
-    let answer = CommandResult {
-        heading: String::new(),
-        table: build_hot_key_table(&hottest),
-        names: collect_distinct_names(&hottest),
-        envelope: &Envelope::from_view("kvctl.hot/v1", &view, hottest),
-    };
-    answer.print(settings)?;
-    let silent: Vec<String> = view.nodes.iter().filter_map(explain_missing_report).collect();
-    match silent.is_empty() {
-        true => Ok(Exit::Ok),
-        false => {
-            Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report hot keys")
-                .why(silent.join("; "))
-                .advice("kvctl status"))
+        let hottest: Vec<HotEntry> = view.nodes.iter().flat_map(collect_hot_entries).collect();
+        let answer = CommandResult {
+            heading: String::new(),
+            table: build_hot_key_table(&hottest),
+            names: collect_distinct_names(&hottest),
+            envelope: &Envelope::from_view(SCHEMA.name, &view, hottest),
+        };
+        answer.print(settings)?;
+        let silent: Vec<String> = view.nodes.iter().filter_map(explain_missing_report).collect();
+        match silent.is_empty() {
+            true => Ok(Exit::Ok),
+            false => {
+                Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report hot keys")
+                    .why(silent.join("; "))
+                    .advice("kvctl status"))
+            }
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use super::node_json::state_name;
 use super::nodes::format_state_cell;
-use crate::args::LocateArgs;
+use crate::args::KeyArg;
+use crate::command::{Properties, READ_KEYSPACE, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::encoding::to_base64;
@@ -10,15 +11,18 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
+use clap::Args;
 use proto::format::hex;
 use proto::token::KeyHash;
 use proto::v1::{LocateReply, LocateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::enveloped::<KeyLocation>("kvctl.locate/v1");
+
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct KeyLocation {
+struct KeyLocation {
     /// The key as text, or null if it is not UTF-8.
     key: Option<String>,
     key_b64: String,
@@ -44,41 +48,52 @@ struct PreferenceEntry {
     fallback: bool,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: LocateArgs,
-) -> Result<Exit, Failure> {
-    let key = key::parse_one(args.key)?;
-    let action = format!("locate {}", key::to_display_string(&key));
-    let reply = connection
-        .call(&action, RetryPolicy::Read, |_| LocateRequest {
-            keyspace: settings.keyspace.clone(),
-            key: key.clone(),
-        })
-        .await?;
-    let heading = format!(
-        "key        {}  keyspace {}\nkey hash   {}\ntoken      {}\npartition  #{}  tokens {} to {}\n",
-        key::to_display_string(&key),
-        settings.keyspace,
-        KeyHash::of(&key),
-        hex(&reply.token),
-        reply.partition,
-        abbreviate_token(&reply.range_start),
-        abbreviate_token(&reply.range_end),
-    );
-    let mut envelope =
-        Envelope::without_cluster("kvctl.locate/v1", build_key_location(settings, &key, &reply));
-    envelope.viewpoint = Some(reply.viewpoint.clone());
-    envelope.ring = reply.layout.as_ref().map(|layout| layout.depth.to_string());
-    let answer = CommandResult {
-        envelope: &envelope,
-        heading,
-        table: build_preference_table(settings, &reply),
-        names: reply.preference.into_iter().map(|node| node.node).collect(),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+/// Show a key's token, partition and preference list
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl locate user:42\n  kvctl locate user:42 -o json | jq -r .data.token"
+)]
+pub(crate) struct LocateArgs {
+    #[command(flatten)]
+    pub key: KeyArg,
+}
+
+impl Run for LocateArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let key = key::parse_one(self.key)?;
+        let action = format!("locate {}", key::to_display_string(&key));
+        let reply = connection
+            .call(&action, RetryPolicy::Read, |_| LocateRequest {
+                keyspace: settings.keyspace.clone(),
+                key: key.clone(),
+            })
+            .await?;
+        let heading = format!(
+            "key        {}  keyspace {}\nkey hash   {}\ntoken      {}\npartition  #{}  tokens {} to {}\n",
+            key::to_display_string(&key),
+            settings.keyspace,
+            KeyHash::of(&key),
+            hex(&reply.token),
+            reply.partition,
+            abbreviate_token(&reply.range_start),
+            abbreviate_token(&reply.range_end),
+        );
+        let mut envelope =
+            Envelope::without_cluster(SCHEMA.name, build_key_location(settings, &key, &reply));
+        envelope.viewpoint = Some(reply.viewpoint.clone());
+        envelope.ring = reply.layout.as_ref().map(|layout| layout.depth.to_string());
+        let answer = CommandResult {
+            envelope: &envelope,
+            heading,
+            table: build_preference_table(settings, &reply),
+            names: reply.preference.into_iter().map(|node| node.node).collect(),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
 }
 
 /// Shortens a ring token to its first eight hex digits for display.

@@ -1,78 +1,124 @@
 //! `nodes list|show`: shows the state of each node, as reported by the node that kvctl is connected
 //! to.
 
-use super::node_filter;
+mod filter;
+
 use super::node_json::{
     MEMBER, Node, compute_latency_percentiles, format_optional_time, is_link_down, membership_name,
     none_if_empty, reported_protocol_level, state_name, sum_hints,
 };
-use crate::args::{ListNodesArgs, NodeOrder};
+use crate::command::{Properties, READ, Run};
 use crate::commands::cluster::lag;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, Names, warn_incomplete};
+use crate::output::{CommandResult, Envelope, Names, Schema, warn_incomplete};
 use crate::printable::escape_control_chars;
-use proto::duration;
+use clap::Args;
+use filter::{NodeOrder, NodeStateFilter};
 use proto::format::{hex, share_percent, size};
-use proto::health;
 use proto::lag::Lag;
-use proto::natural;
-use proto::ownership;
 use proto::v1::{ClusterView, Histogram, Level, NodeState, NodeStats, NodeView, SeenBy};
+use proto::{duration, health, natural, ownership};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub(crate) async fn list(
-    settings: &Settings,
-    connection: &Connection,
-    args: ListNodesArgs,
-) -> Result<Exit, Failure> {
-    let mut view = node_filter::fetch_selected(settings, connection, &args).await?;
-    let mut nodes = std::mem::take(&mut view.nodes);
-    sort_nodes(&mut nodes, args.sort);
-    let data: Vec<Node> =
-        nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
-    let mut table = build_node_table(settings, view.observed_at_ms, &nodes);
-    if args.unhealthy {
-        append_conditions(&mut table, &nodes);
-    }
-    let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.nodes.list/v1", &view, data)
-            .with_truncation(!view.next_page.is_empty()),
-        heading: String::new(),
-        table,
-        names: nodes.iter().map(|node| node.name.clone()).collect(),
-    };
-    answer.print(settings)?;
-    if !view.next_page.is_empty() {
-        let command = node_filter::format_next_command(&args, &view.next_page);
-        warn_incomplete(&format!("next page: {command}"));
-    }
-    Ok(Exit::Ok)
+const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<super::node_json::Node>>("kvctl.nodes.list/v1");
+const SHOW_SCHEMA: Schema = Schema::enveloped::<super::node_json::Node>("kvctl.nodes.show/v1");
+
+/// List the nodes
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev\n  kvctl nodes list --unhealthy\n  kvctl nodes list --limit 50 --after n50"
+)]
+pub(crate) struct ListNodesArgs {
+    /// List only nodes in this state
+    #[arg(long, value_enum, value_name = "STATE")]
+    pub state: Option<NodeStateFilter>,
+    /// List only nodes in this region
+    #[arg(long, value_name = "REGION")]
+    pub region: Option<String>,
+    /// List only nodes in this zone
+    #[arg(long, value_name = "ZONE")]
+    pub zone: Option<String>,
+    /// List only nodes that have a condition other than a notice; see `kvctl help conditions`
+    #[arg(long)]
+    pub unhealthy: bool,
+    /// Maximum number of nodes [default: all, or 100 in a table of a sparse cluster]
+    #[arg(long, value_name = "N", conflicts_with = "sort", value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: Option<u32>,
+    /// Start after this node, in name order
+    #[arg(long, value_name = "NODE", conflicts_with = "sort")]
+    pub after: Option<String>,
+    /// Column to sort by
+    #[arg(long, value_enum, value_name = "COLUMN", default_value_t = NodeOrder::Name)]
+    pub sort: NodeOrder,
 }
 
-pub(crate) async fn show(
-    settings: &Settings,
-    connection: &Connection,
-    name: &str,
-) -> Result<Exit, Failure> {
-    let view = connection.fetch_node_view(name).await?;
-    let node = find_node(&view, name)?;
-    let answer = CommandResult {
-        envelope: &Envelope::from_view(
-            "kvctl.nodes.show/v1",
-            &view,
-            Node::from_view(node, view.observed_at_ms),
-        ),
-        heading: String::new(),
-        table: build_details_table(settings, view.observed_at_ms, node),
-        names: Names::one(node.name.clone()),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+impl Run for ListNodesArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let mut view = filter::fetch_selected(settings, connection, &self).await?;
+        let mut nodes = std::mem::take(&mut view.nodes);
+        sort_nodes(&mut nodes, self.sort);
+        let data: Vec<Node> =
+            nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
+        let mut table = build_node_table(settings, view.observed_at_ms, &nodes);
+        if self.unhealthy {
+            append_conditions(&mut table, &nodes);
+        }
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(LIST_SCHEMA.name, &view, data)
+                .with_truncation(!view.next_page.is_empty()),
+            heading: String::new(),
+            table,
+            names: nodes.iter().map(|node| node.name.clone()).collect(),
+        };
+        answer.print(settings)?;
+        if !view.next_page.is_empty() {
+            let command = filter::format_next_command(&self, &view.next_page);
+            warn_incomplete(&format!("next page: {command}"));
+        }
+        Ok(Exit::Ok)
+    }
+}
+
+/// Show detailed information about a node
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl nodes show n2\n  kvctl nodes show n2 -o json | jq .data.latency"
+)]
+pub(crate) struct ShowNodeArgs {
+    /// Name of the node
+    #[arg(value_name = "NODE")]
+    node: String,
+}
+
+impl Run for ShowNodeArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[SHOW_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let name = self.node.as_str();
+        let view = connection.fetch_node_view(name).await?;
+        let node = find_node(&view, name)?;
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(
+                SHOW_SCHEMA.name,
+                &view,
+                Node::from_view(node, view.observed_at_ms),
+            ),
+            heading: String::new(),
+            table: build_details_table(settings, view.observed_at_ms, node),
+            names: Names::one(node.name.clone()),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
 }
 
 /// Returns the node with the given name.

@@ -2,13 +2,15 @@
 //! them.
 
 use super::lag::{format_age_cell, format_lag_cell};
+use crate::command::{Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::connection::views::{count_nodes, count_nodes_up};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
+use clap::Args;
 use proto::duration;
 use proto::format::size;
 use proto::lag::Lag;
@@ -16,6 +18,9 @@ use proto::v1::{ClusterView, RegionLink, RegionView};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
+
+const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<Region>>("kvctl.regions.list/v1");
+const LINKS_SCHEMA: Schema = Schema::enveloped::<Vec<Link>>("kvctl.regions.links/v1");
 
 /// The state of a region.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -140,68 +145,86 @@ pub(crate) fn build_region_table(regions: &[RegionView]) -> Table {
     table
 }
 
-pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_overview().await?;
-    let regions = list_regions(&view);
-    let data: Vec<Region> = regions.iter().map(Region::from_view).collect();
-    let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.regions.list/v1", &view, data),
-        heading: String::new(),
-        table: build_region_table(&regions),
-        names: regions.iter().map(|region| region.name.clone()).collect(),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+/// List the regions and their health
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl regions list\n  kvctl regions list -o json")]
+pub(crate) struct ListRegionsArgs;
+
+impl Run for ListRegionsArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let view = connection.fetch_overview().await?;
+        let regions = list_regions(&view);
+        let data: Vec<Region> = regions.iter().map(Region::from_view).collect();
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(LIST_SCHEMA.name, &view, data),
+            heading: String::new(),
+            table: build_region_table(&regions),
+            names: regions.iter().map(|region| region.name.clone()).collect(),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
 }
 
-pub(crate) async fn list_links(
-    settings: &Settings,
-    connection: &Connection,
-) -> Result<Exit, Failure> {
-    let view = connection.fetch_overview().await?;
-    let links =
-        view.regions.iter().flat_map(|from| from.links.iter().map(move |link| (from, link)));
-    let now_ms = view.observed_at_ms;
-    let age = |at_ms: u64| (at_ms > 0).then(|| now_ms.saturating_sub(at_ms));
-    let to_json = |(from, link): (&RegionView, &RegionLink)| Link {
-        from: from.name.clone(),
-        to: link.to.clone(),
-        complete: link.complete,
-        round_trip_us: Some(link.round_trip_us).filter(|it| *it > 0),
-        lag_ms: age(link.since_ms).unwrap_or(0),
-        hint_keys: link.hint_keys.to_string(),
-        hint_bytes: link.hint_bytes.to_string(),
-        sent_bytes: link.sent_bytes.to_string(),
-        checked_ms: age(link.checked_at_ms),
-    };
-    let mut table =
-        Table::new(&["FROM", "TO", "ROUND TRIP", "LAG", "HINTS", "BACKLOG", "SENT", "CHECKED"]);
-    for (from, link) in links.clone() {
-        let known = |text: String| Cell::from(if from.nodes_up == 0 { "?".into() } else { text });
-        table.add_row(vec![
-            from.name.as_str().into(),
-            link.to.as_str().into(),
-            known(match link.round_trip_us {
-                0 => "not connected".into(),
-                us => duration::format(Duration::from_millis(us.div_ceil(1000))),
-            }),
-            format_lag_cell(Lag::from_oldest_hint(link.since_ms, link.complete), now_ms),
-            known(link.hint_keys.to_string()),
-            known(size(link.hint_bytes)),
-            known(size(link.sent_bytes)),
-            format_age_cell(link.checked_at_ms, now_ms),
-        ]);
+/// Show the round-trip time and replication backlog between each pair of regions
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl regions links")]
+pub(crate) struct ListLinksArgs;
+
+impl Run for ListLinksArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[LINKS_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let view = connection.fetch_overview().await?;
+        let links =
+            view.regions.iter().flat_map(|from| from.links.iter().map(move |link| (from, link)));
+        let now_ms = view.observed_at_ms;
+        let age = |at_ms: u64| (at_ms > 0).then(|| now_ms.saturating_sub(at_ms));
+        let to_json = |(from, link): (&RegionView, &RegionLink)| Link {
+            from: from.name.clone(),
+            to: link.to.clone(),
+            complete: link.complete,
+            round_trip_us: Some(link.round_trip_us).filter(|it| *it > 0),
+            lag_ms: age(link.since_ms).unwrap_or(0),
+            hint_keys: link.hint_keys.to_string(),
+            hint_bytes: link.hint_bytes.to_string(),
+            sent_bytes: link.sent_bytes.to_string(),
+            checked_ms: age(link.checked_at_ms),
+        };
+        let mut table =
+            Table::new(&["FROM", "TO", "ROUND TRIP", "LAG", "HINTS", "BACKLOG", "SENT", "CHECKED"]);
+        for (from, link) in links.clone() {
+            let known =
+                |text: String| Cell::from(if from.nodes_up == 0 { "?".into() } else { text });
+            table.add_row(vec![
+                from.name.as_str().into(),
+                link.to.as_str().into(),
+                known(match link.round_trip_us {
+                    0 => "not connected".into(),
+                    us => duration::format(Duration::from_millis(us.div_ceil(1000))),
+                }),
+                format_lag_cell(Lag::from_oldest_hint(link.since_ms, link.complete), now_ms),
+                known(link.hint_keys.to_string()),
+                known(size(link.hint_bytes)),
+                known(size(link.sent_bytes)),
+                format_age_cell(link.checked_at_ms, now_ms),
+            ]);
+        }
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(
+                LINKS_SCHEMA.name,
+                &view,
+                Vec::from_iter(links.clone().map(to_json)),
+            ),
+            heading: String::new(),
+            table,
+            names: links.map(|(from, link)| format!("{}:{}", from.name, link.to)).collect(),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
     }
-    let answer = CommandResult {
-        envelope: &Envelope::from_view(
-            "kvctl.regions.links/v1",
-            &view,
-            Vec::from_iter(links.clone().map(to_json)),
-        ),
-        heading: String::new(),
-        table,
-        names: links.map(|(from, link)| format!("{}:{}", from.name, link.to)).collect(),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
 }

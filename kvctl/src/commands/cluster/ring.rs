@@ -3,14 +3,15 @@
 use super::node_json::state_name;
 use super::owners::{NodeShare, ZoneShare};
 use super::status::format_cluster_header;
-use crate::args::RingRowUnit;
+use crate::command::{Properties, READ_KEYSPACE, Run};
 use crate::commands::cluster::{lag, owners};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
+use clap::{Args, ValueEnum};
 use proto::format::hex;
 use proto::lag::Lag;
 use proto::natural;
@@ -20,6 +21,8 @@ use proto::v1::{
 };
 use schemars::JsonSchema;
 use serde::Serialize;
+
+const SCHEMA: Schema = Schema::enveloped::<Ring>("kvctl.ring.show/v1");
 
 /// Maximum width, in characters, of the bar that visualizes partition availability. Each character
 /// represents the same number of partitions.
@@ -76,39 +79,69 @@ pub(crate) struct PartitionFilter {
     pub(crate) lagging: bool,
 }
 
-pub(crate) async fn show(
-    settings: &Settings,
-    connection: &Connection,
+/// Show each partition's replicas, availability and replication lag
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl ring show --lagging         # only partitions that may be \
+             missing writes\n  kvctl ring show --node n2\n  kvctl ring show --by node         # \
+             ownership per node (or --by zone)\n  kvctl ring show -o json | jq \
+             '.data.partitions[65]'"
+)]
+pub(crate) struct ShowRingArgs {
+    /// Show only partitions that have a replica on this node
+    #[arg(long)]
+    node: Option<String>,
+    /// Show only partitions in which a replica is lagging or has unknown lag
+    #[arg(long)]
+    lagging: bool,
+    /// Show one row per partition, node or zone
+    #[arg(long, value_name = "UNIT", default_value = "partition")]
     by: RingRowUnit,
-    filter: PartitionFilter,
-) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
-    let layout = fetch_layout(connection).await?;
-    let keyspace = &find_keyspace(&layout, &settings.keyspace)?.name;
-    let reply = fetch_partitions(connection, keyspace, filter.node.as_deref()).await?;
-    let behind = |replica: &ReplicaView| replica.since_ms > 0 || !replica.known;
-    let listed = |p: &&PartitionView| !filter.lagging || p.replicas.iter().any(behind);
-    let listed: Vec<PartitionView> = reply.partitions.iter().filter(listed).cloned().collect();
-    let reply = PartitionsReply { partitions: listed, ..reply };
-    let ring = build_ring_report(&view, &layout, &reply)?;
-    let answer = CommandResult {
-        heading: format_heading(settings, &view, &ring),
-        table: match by {
-            RingRowUnit::Partition => build_partition_table(settings, &reply),
-            RingRowUnit::Node => owners::build_node_table(settings, &view, &ring.nodes),
-            RingRowUnit::Zone => owners::build_zone_table(settings, &ring.zones),
-        },
-        names: match by {
-            RingRowUnit::Partition => {
-                ring.partitions.iter().map(|p| p.partition.to_string()).collect()
-            }
-            RingRowUnit::Node => ring.nodes.iter().map(|owner| owner.node.clone()).collect(),
-            RingRowUnit::Zone => ring.zones.iter().map(|zone| zone.zone.clone()).collect(),
-        },
-        envelope: &Envelope::from_view("kvctl.ring.show/v1", &view, ring),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+}
+
+/// The values of `ring show --by`, which selects whether a row describes a partition, a node or a
+/// zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RingRowUnit {
+    Partition,
+    Node,
+    Zone,
+}
+
+impl Run for ShowRingArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let (by, filter) = (self.by, PartitionFilter { node: self.node, lagging: self.lagging });
+        let view = connection.fetch_view().await?;
+        let layout = fetch_layout(connection).await?;
+        let keyspace = &find_keyspace(&layout, &settings.keyspace)?.name;
+        let reply = fetch_partitions(connection, keyspace, filter.node.as_deref()).await?;
+        let behind = |replica: &ReplicaView| replica.since_ms > 0 || !replica.known;
+        let listed = |p: &&PartitionView| !filter.lagging || p.replicas.iter().any(behind);
+        let listed: Vec<PartitionView> = reply.partitions.iter().filter(listed).cloned().collect();
+        let reply = PartitionsReply { partitions: listed, ..reply };
+        let ring = build_ring_report(&view, &layout, &reply)?;
+        let answer = CommandResult {
+            heading: format_heading(settings, &view, &ring),
+            table: match by {
+                RingRowUnit::Partition => build_partition_table(settings, &reply),
+                RingRowUnit::Node => owners::build_node_table(settings, &view, &ring.nodes),
+                RingRowUnit::Zone => owners::build_zone_table(settings, &ring.zones),
+            },
+            names: match by {
+                RingRowUnit::Partition => {
+                    ring.partitions.iter().map(|p| p.partition.to_string()).collect()
+                }
+                RingRowUnit::Node => ring.nodes.iter().map(|owner| owner.node.clone()).collect(),
+                RingRowUnit::Zone => ring.zones.iter().map(|zone| zone.zone.clone()).collect(),
+            },
+            envelope: &Envelope::from_view(SCHEMA.name, &view, ring),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
 }
 
 /// Fetches the cluster layout, including the members and all partition assignments.

@@ -1,6 +1,8 @@
 //! `status`: prints a short summary of the cluster. Scripts should use `check` to evaluate cluster
 //! health.
 
+mod watch;
+
 use super::conditions::{self, ConditionJson};
 use super::node_json::Node;
 use super::nodes::{build_node_table, describe_disagreements};
@@ -8,6 +10,8 @@ use super::op_view::{StallJson, describe_stall};
 use super::safety::SafeToStop;
 use super::summary::{self, ZoneJson};
 use crate::args::format::Format;
+use crate::args::units::parse_duration;
+use crate::command::{Properties, READ, Run};
 use crate::commands::cluster::safety;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -16,15 +20,19 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
 use crate::output::table::{Table, Tone};
-use crate::output::{self, CommandResult, Envelope, Names};
+use crate::output::{self, CommandResult, Envelope, Names, Schema};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
+use clap::Args;
 use proto::format::hex;
 use proto::op::summary_progress;
 use proto::v1::{ClusterView, NodeSafety, OpSummary};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+const SCHEMA: Schema = Schema::enveloped::<Status>("kvctl.status/v1");
 
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Status {
@@ -75,16 +83,46 @@ struct VerdictJson {
 
 type SafetyByName = BTreeMap<String, NodeSafety>;
 
-pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = match settings.format {
-        Format::Table | Format::Wide | Format::Name | Format::Name0 => {
-            summary::fetch(connection).await?
+/// Show cluster health
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl status\n  kvctl status --watch\n  kvctl status --watch | tee -a \
+             changes.log    # one line per change\n  kvctl status -o json | jq .data.verdict"
+)]
+pub(crate) struct StatusArgs {
+    /// Refresh the status at this interval. On a terminal, redraw the display in place.
+    /// Otherwise, print one line for each change. With -o jsonl, print the full status after
+    /// each change
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s", value_parser = parse_duration)]
+    watch: Option<Duration>,
+}
+
+impl Run for StatusArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    fn properties(&self) -> Properties {
+        if self.watch.is_some() {
+            READ.printing(&[Format::Table, Format::Wide, Format::Jsonl]).streaming()
+        } else {
+            Self::PROPERTIES
         }
-        _ => connection.fetch_view().await?,
-    };
-    let text = render(settings, connection, &view).await?;
-    output::write(text.as_bytes())?;
-    Ok(Exit::Ok)
+    }
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        if let Some(interval) = self.watch {
+            return watch::watch_status(settings, connection, interval).await;
+        }
+        let view = match settings.format {
+            Format::Table | Format::Wide | Format::Name | Format::Name0 => {
+                summary::fetch(connection).await?
+            }
+            _ => connection.fetch_view().await?,
+        };
+        let text = render(settings, connection, &view).await?;
+        output::write(text.as_bytes())?;
+        Ok(Exit::Ok)
+    }
 }
 
 /// Renders the cluster status in the selected output format. For tables, `view` must come from
@@ -101,7 +139,7 @@ pub(crate) async fn render(
     let nodes = reply.unwrap_or_default().nodes;
     let safety: SafetyByName = nodes.into_iter().map(|it| (it.node.clone(), it)).collect();
     let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.status/v1", view, build_status_report(view, &safety)),
+        envelope: &Envelope::from_view(SCHEMA.name, view, build_status_report(view, &safety)),
         heading: format_cluster_header(view)
             + &conditions::format_health(settings, view)
             + &format_op_lines(settings, &view.ops, view.observed_at_ms)

@@ -4,22 +4,26 @@ use super::fresh_view;
 use super::node_json::state_name;
 use super::nodes::format_node_state_cell;
 use super::status::format_cluster_header;
+use crate::command::{Properties, READ_KEYSPACE, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
+use clap::Args;
 use proto::format::hex;
 use proto::v1::{ClusterView, NodeState, NodeView, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
+const SCHEMA: Schema = Schema::enveloped::<Vec<PeerStates>>("kvctl.ring.views/v1");
+
 /// The JSON output for one node's view of the cluster. Fields are null or empty if the node has not
 /// reported its view.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct PeerStates {
+struct PeerStates {
     node: String,
     state: &'static str,
     ring: Option<String>,
@@ -32,17 +36,29 @@ pub(crate) struct PeerStates {
     unlinked: Vec<String>,
 }
 
-pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = fresh_view::fetch(connection).await?;
-    let reports = collect_peer_states(&view);
-    let answer = CommandResult {
-        heading: format_cluster_header(&view),
-        table: build_views_table(settings, &view, &reports),
-        names: reports.iter().map(|opinion| opinion.node.clone()).collect(),
-        envelope: &Envelope::from_view("kvctl.ring.views/v1", &view, reports),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+/// Show the layout version that each node reports, and which peers it considers up
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl ring views\n  kvctl ring views -o json | jq '.data[] | select(.down != [])'"
+)]
+pub(crate) struct RingViewsArgs;
+
+impl Run for RingViewsArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let view = fresh_view::fetch(connection).await?;
+        let reports = collect_peer_states(&view);
+        let answer = CommandResult {
+            heading: format_cluster_header(&view),
+            table: build_views_table(settings, &view, &reports),
+            names: reports.iter().map(|opinion| opinion.node.clone()).collect(),
+            envelope: &Envelope::from_view(SCHEMA.name, &view, reports),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
 }
 
 fn collect_peer_states(view: &ClusterView) -> Vec<PeerStates> {

@@ -3,80 +3,112 @@
 
 use super::get::fetch_key;
 use super::keyspace::fetch_keyspace;
-use super::write::{PutParams, print_write_result, send_put};
-use crate::args::{EditArgs, EditCheck};
+use super::write::{PutParams, WriteOutput, print_write_result, send_put};
+use crate::args::{KeyArg, WriteQuorum};
+use crate::command::{CHANGE_KEYS, Properties, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::print_note;
+use crate::output::{Schema, print_note};
 use crate::time::format_time_of_day;
 use crate::value::{check_size, is_text};
 use crate::{counter, key};
 use bytes::Bytes;
+use clap::{Args, ValueEnum};
 use proto::env::filled;
 use proto::v1::{Conflicts, Mode, Sibling};
 use std::path::Path;
 use tokio::process::Command;
 
+const SCHEMA: Schema = Schema::bare::<WriteOutput>("kvctl.edit/v1");
+
 /// Prefix of the marker lines that separate siblings.
 const SIBLING_MARKER: &str = "<<<<<<< kvctl: value ";
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: EditArgs,
-) -> Result<Exit, Failure> {
-    let key = key::parse_one(args.key)?;
-    let key_arg = key::to_shell_argument(&key);
-    if settings.unattended {
-        let message = "editing requires an interactive terminal";
-        return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", message).advice(format!(
+/// Edit a value in a text editor
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Opens the value in $VISUAL, $EDITOR or vi, and replaces it with the saved file. A value written
+concurrently by another client is kept as a sibling. If the key has siblings, all of them are shown
+so that you can merge them. The value keeps its expiry time.
+
+Examples:
+  kvctl edit config/app.json
+  EDITOR=nano kvctl edit motd")]
+pub(crate) struct EditArgs {
+    #[command(flatten)]
+    pub key: KeyArg,
+    #[command(flatten)]
+    pub quorum: WriteQuorum,
+    /// Edit the value even if the named safety check fails
+    #[arg(long, value_enum, value_name = "CHECK")]
+    pub force: Option<EditCheck>,
+}
+
+/// A safety check of `edit` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum EditCheck {
+    /// Edit in a last-write-wins keyspace, where saving overwrites any concurrent write
+    LostUpdates,
+}
+
+impl Run for EditArgs {
+    const PROPERTIES: Properties = Properties { needs_terminal: true, ..CHANGE_KEYS };
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let key = key::parse_one(self.key)?;
+        let key_arg = key::to_shell_argument(&key);
+        if settings.unattended {
+            let message = "editing requires an interactive terminal";
+            return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", message).advice(format!(
             "kvctl get {key_arg} --context-out FILE\nkvctl put {key_arg} VALUE --context @FILE --keep-type --keep-ttl"
         )));
-    }
-    if args.force != Some(EditCheck::LostUpdates) {
-        check_conflicts_are_detected(settings, connection, &key_arg).await?;
-    }
-    let found = fetch_key(settings, connection, &key, None, false).await?;
-    if !found.siblings.iter().all(|sibling| is_text(&sibling.value)) {
-        let message = format!("the value of {} is binary", key::to_display_string(&key));
-        return Err(Failure::new(Exit::Refused, "BINARY_TO_EDITOR", message)
-            .advice(format!("kvctl get {key_arg} --out FILE")));
-    }
-    let before = build_editable_text(&found.siblings);
-    let folder = crate::scratch::create_private_dir("kvctl-edit-");
-    let folder = folder.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?;
-    // Name the file after the key, so that the editor can detect its type.
-    let path = folder.path().join(key::to_file_name(&key));
-    std::fs::write(&path, &before).map_err(|error| Failure::file(&path, &error))?;
-    run_editor(settings, &path).await?;
-    let after = std::fs::read(&path).map_err(|error| Failure::file(&path, &error))?;
-    let Some(value) = extract_edited_value(&before, after) else {
-        print_note(settings, "the value is unchanged; nothing was written");
-        return Ok(Exit::Ok);
-    };
-    let stored = async {
-        check_no_markers(&value)?;
-        check_size(value.len())?;
-        let mut write = PutParams::new(&key, value, found.context, None)?;
-        write.keep_expiry(connection, &found.siblings).await?;
-        if write.kept_expiry.is_some_and(|expiry| expiry.has_passed()) {
-            let message = format!("{} expired during the edit", key::to_display_string(&key));
-            return Err(Failure::new(Exit::NotFound, "KEY_UNKNOWN", message)
-                .state("nothing was written")
-                .advice(format!("kvctl put {key_arg} --value-file FILE --ttl 1h")));
         }
-        let value_type = found.siblings.first().map(Sibling::stored_type).unwrap_or_default();
-        send_put(settings, connection, PutParams { value_type, ..write }, &args.quorum).await
-    };
-    match stored.await {
-        Ok(reply) => print_write_result(settings, "kvctl.edit/v1", &key, reply).map(|()| Exit::Ok),
-        // Keep the user's edits if the write fails.
-        Err(failure) => {
-            let _ = folder.keep();
-            print_note(settings, &format!("your edits are saved in {}", path.display()));
-            Err(failure)
+        if self.force != Some(EditCheck::LostUpdates) {
+            check_conflicts_are_detected(settings, connection, &key_arg).await?;
+        }
+        let found = fetch_key(settings, connection, &key, None, false).await?;
+        if !found.siblings.iter().all(|sibling| is_text(&sibling.value)) {
+            let message = format!("the value of {} is binary", key::to_display_string(&key));
+            return Err(Failure::new(Exit::Refused, "BINARY_TO_EDITOR", message)
+                .advice(format!("kvctl get {key_arg} --out FILE")));
+        }
+        let before = build_editable_text(&found.siblings);
+        let folder = crate::scratch::create_private_dir("kvctl-edit-");
+        let folder = folder.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?;
+        // Name the file after the key, so that the editor can detect its type.
+        let path = folder.path().join(key::to_file_name(&key));
+        std::fs::write(&path, &before).map_err(|error| Failure::file(&path, &error))?;
+        run_editor(settings, &path).await?;
+        let after = std::fs::read(&path).map_err(|error| Failure::file(&path, &error))?;
+        let Some(value) = extract_edited_value(&before, after) else {
+            print_note(settings, "the value is unchanged; nothing was written");
+            return Ok(Exit::Ok);
+        };
+        let stored = async {
+            check_no_markers(&value)?;
+            check_size(value.len())?;
+            let mut write = PutParams::new(&key, value, found.context, None)?;
+            write.keep_expiry(connection, &found.siblings).await?;
+            if write.kept_expiry.is_some_and(|expiry| expiry.has_passed()) {
+                let message = format!("{} expired during the edit", key::to_display_string(&key));
+                return Err(Failure::new(Exit::NotFound, "KEY_UNKNOWN", message)
+                    .state("nothing was written")
+                    .advice(format!("kvctl put {key_arg} --value-file FILE --ttl 1h")));
+            }
+            let value_type = found.siblings.first().map(Sibling::stored_type).unwrap_or_default();
+            send_put(settings, connection, PutParams { value_type, ..write }, &self.quorum).await
+        };
+        match stored.await {
+            Ok(reply) => print_write_result(settings, SCHEMA.name, &key, reply).map(|()| Exit::Ok),
+            // Keep the user's edits if the write fails.
+            Err(failure) => {
+                let _ = folder.keep();
+                print_note(settings, &format!("your edits are saved in {}", path.display()));
+                Err(failure)
+            }
         }
     }
 }

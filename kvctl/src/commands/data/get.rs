@@ -2,27 +2,32 @@
 //! does not choose between them automatically.
 
 use super::participants::{QuorumJson, build_explain_table};
+use crate::args::KeyArgs;
 use crate::args::format::Format;
-use crate::args::{GetArgs, SiblingChoice};
+use crate::command::{Properties, READ_KEYS, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::name_guard::NameGuard;
+use crate::output::{self, Schema};
 use crate::replica::ReplicaResponse;
 use crate::time::{format_rfc3339, format_time_of_day};
-use crate::{context, key, output, value};
+use crate::{context, key, value};
 use bytes::Bytes;
+use clap::Args;
 use proto::v1::{GetReply, GetRequest, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+const SCHEMA: Schema = Schema::bare::<GetOutput>("kvctl.get/v1");
 
 /// The JSON output of `get`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct GetOutput {
+struct GetOutput {
     schema: &'static str,
     /// The key as text, or null if it is not UTF-8.
     key: Option<String>,
@@ -68,30 +73,89 @@ impl Dot {
     }
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: GetArgs,
-) -> Result<Exit, Failure> {
-    let keys = key::parse_many(args.keys.clone())?;
-    validate_args(settings, &args, keys.len())?;
-    if let Some(folder) = &args.out_dir {
-        // The file names are keys, so other users must not list them.
-        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        created.map_err(|error| Failure::file(folder, &error))?;
+/// Print the value of a key
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A single value is written to stdout unmodified. If the key has siblings (concurrent values), they
+are listed on stderr and the exit code is 4. Select one with --sibling, or get all of them with -o
+json.
+
+Examples:
+  kvctl get user:42 > value
+  kvctl get user:42 --context-out c > v;  edit v;  kvctl put user:42 --context @c < v
+  kvctl get user:42 --sibling all --out-dir siblings
+  kvctl get user:42 --explain")]
+pub(crate) struct GetArgs {
+    #[command(flatten)]
+    pub keys: KeyArgs,
+    /// Number of replicas that must respond to the read. Overrides the keyspace's read quorum (R)
+    #[arg(long, value_name = "N")]
+    pub r: Option<u32>,
+    /// Select the sibling to return if the key has several values. Specify an index, `newest` for
+    /// the latest write timestamp, or `all`
+    #[arg(long, value_name = "N|newest|all", value_parser = parse_sibling_choice)]
+    pub sibling: Option<SiblingChoice>,
+    /// Write the value to this file. If the get fails, the file is left unchanged
+    #[arg(long, value_name = "FILE", conflicts_with = "out_dir")]
+    pub out: Option<PathBuf>,
+    /// Write each value to its own file in DIR. The file name is the percent-encoded key. With
+    /// `--sibling all`, each sibling's file name ends in `~0`, `~1` and so on
+    #[arg(long, value_name = "DIR")]
+    pub out_dir: Option<PathBuf>,
+    /// Write the causal context to this file. If --sibling selects one sibling, the context covers
+    /// only that sibling
+    #[arg(long, value_name = "FILE")]
+    pub context_out: Option<PathBuf>,
+    /// Show each replica's response
+    #[arg(long)]
+    pub explain: bool,
+}
+
+/// The sibling selected by `--sibling`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SiblingChoice {
+    Number(usize),
+    Newest,
+    All,
+}
+
+fn parse_sibling_choice(text: &str) -> Result<SiblingChoice, String> {
+    match text {
+        "newest" => Ok(SiblingChoice::Newest),
+        "all" => Ok(SiblingChoice::All),
+        number => number
+            .parse()
+            .map(SiblingChoice::Number)
+            .map_err(|_| "expected a sibling index, `newest` or `all`".to_owned()),
     }
-    if let [key] = keys.as_slice() {
-        return get_key(settings, connection, &args, key).await;
-    }
-    let (mut done, mut failed) = (0, Vec::new());
-    for key in &keys {
-        match get_key(settings, connection, &args, key).await {
-            Ok(_) => done += 1,
-            Err(failure) if failure.exit == Exit::BrokenPipe => return Err(failure),
-            Err(failure) => failed.push(failure.report(settings.error_format())),
+}
+
+impl Run for GetArgs {
+    const PROPERTIES: Properties =
+        READ_KEYS.printing(&[Format::Table, Format::Json, Format::Jsonl, Format::Raw]);
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let keys = key::parse_many(self.keys.clone())?;
+        validate_args(settings, &self, keys.len())?;
+        if let Some(folder) = &self.out_dir {
+            // The file names are keys, so other users must not list them.
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+            created.map_err(|error| Failure::file(folder, &error))?;
         }
+        if let [key] = keys.as_slice() {
+            return get_key(settings, connection, &self, key).await;
+        }
+        let (mut done, mut failed) = (0, Vec::new());
+        for key in &keys {
+            match get_key(settings, connection, &self, key).await {
+                Ok(_) => done += 1,
+                Err(failure) if failure.exit == Exit::BrokenPipe => return Err(failure),
+                Err(failure) => failed.push(failure.report(settings.error_format())),
+            }
+        }
+        Ok(Exit::from_outcomes(done, &failed))
     }
-    Ok(Exit::from_outcomes(done, &failed))
 }
 
 /// Reads a key and verifies its values' checksums. `r` overrides the keyspace's read quorum.
@@ -231,7 +295,7 @@ async fn get_key(
     write_context_file(args.context_out.as_deref(), seen)?;
     if print_answer {
         let answer = GetOutput {
-            schema: "kvctl.get/v1",
+            schema: SCHEMA.name,
             key: key::to_json_text(key),
             key_b64: crate::encoding::to_base64(key),
             keyspace: settings.keyspace.clone(),

@@ -1,19 +1,24 @@
 //! `incr`: increments a counter and prints the result.
 
 use super::write::generate_request_id;
-use crate::args::IncrArgs;
+use crate::args::{KeyArg, parse_ttl};
+use crate::command::{CHANGE_KEYS, Properties, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{context, key, output};
+use crate::output::{self, Schema};
+use crate::{context, key};
+use clap::Args;
 use proto::v1::AddRequest;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::bare::<IncrOutput>("kvctl.incr/v1");
+
 /// The JSON output of `incr`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct IncrOutput {
+struct IncrOutput {
     schema: &'static str,
     /// The key as text, or null if it is not UTF-8.
     key: Option<String>,
@@ -27,35 +32,59 @@ pub(crate) struct IncrOutput {
     revision: Option<String>,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: IncrArgs,
-) -> Result<Exit, Failure> {
-    let key = key::parse_one(args.key)?;
-    let action = format!("incr {}", key::to_display_string(&key));
-    let request = AddRequest {
-        keyspace: settings.keyspace.clone(),
-        key: key.clone(),
-        by: args.by,
-        request_id: generate_request_id()?,
-        ttl_ms: args.ttl,
-        ..Default::default()
-    };
-    let reply = connection.increment(&action, request).await?;
-    if !settings.format.is_json() {
-        output::write(format!("{}\n", reply.number).as_bytes())?;
-        return Ok(Exit::Ok);
+/// Increment or decrement a counter
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Prints the new counter value. In a linearizable keyspace the value is exact. In a siblings keyspace
+it may omit increments from unreachable replicas, and a retry after an unknown outcome may count
+twice.
+
+Examples:
+  kvctl -k counters incr visits
+  kvctl -k counters incr stock:7 --by -2
+  kvctl -k counters incr requests:ann --ttl 1m")]
+pub(crate) struct IncrArgs {
+    #[command(flatten)]
+    pub key: KeyArg,
+    /// Amount to add to the counter. Use a negative number to decrement
+    #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
+    pub by: i64,
+    /// Time to live of the counter, such as 1m. Applies only if the counter does not exist yet. Use
+    /// 0 for no expiry [default: the keyspace's TTL]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub ttl: Option<u64>,
+}
+
+impl Run for IncrArgs {
+    const PROPERTIES: Properties = CHANGE_KEYS;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let key = key::parse_one(self.key)?;
+        let action = format!("incr {}", key::to_display_string(&key));
+        let request = AddRequest {
+            keyspace: settings.keyspace.clone(),
+            key: key.clone(),
+            by: self.by,
+            request_id: generate_request_id()?,
+            ttl_ms: self.ttl,
+            ..Default::default()
+        };
+        let reply = connection.increment(&action, request).await?;
+        if !settings.format.is_json() {
+            output::write(format!("{}\n", reply.number).as_bytes())?;
+            return Ok(Exit::Ok);
+        }
+        let answer = IncrOutput {
+            schema: SCHEMA.name,
+            key: key::to_json_text(&key),
+            key_b64: crate::encoding::to_base64(&key),
+            keyspace: settings.keyspace.clone(),
+            number: reply.number.to_string(),
+            context: context::to_text(&reply.context),
+            revision: (reply.revision > 0).then(|| reply.revision.to_string()),
+        };
+        output::print_json(settings, &answer)?;
+        Ok(Exit::Ok)
     }
-    let answer = IncrOutput {
-        schema: "kvctl.incr/v1",
-        key: key::to_json_text(&key),
-        key_b64: crate::encoding::to_base64(&key),
-        keyspace: settings.keyspace.clone(),
-        number: reply.number.to_string(),
-        context: context::to_text(&reply.context),
-        revision: (reply.revision > 0).then(|| reply.revision.to_string()),
-    };
-    output::print_json(settings, &answer)?;
-    Ok(Exit::Ok)
 }

@@ -2,20 +2,24 @@
 //! order.
 
 use super::scan::{Listing, PAGE, ScanFilter};
-use crate::args::LsArgs;
 use crate::args::format::Format;
+use crate::command::{Properties, READ_KEYS, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table};
-use crate::output::{self, CommandResult, Envelope};
+use crate::output::{self, CommandResult, Envelope, Schema};
 use crate::time::format_rfc3339;
 use crate::{context, key, value};
+use clap::Args;
 use proto::v1::{ScanItem, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::ffi::OsString;
+
+const SCHEMA: Schema = Schema::enveloped::<Vec<ListedKey>>("kvctl.ls/v1");
 
 /// The text that follows the last key in JSON output.
 const JSON_END: &[u8] = b"\n  ]\n}\n";
@@ -75,28 +79,63 @@ impl ListedValue {
     }
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    mut args: LsArgs,
-) -> Result<Exit, Failure> {
-    let filter = ScanFilter {
-        prefix: key::parse_prefix(args.prefix.take()),
-        from: key::parse_prefix(args.from.take()),
-        to: key::parse_prefix(args.to.take()),
-        reverse: args.reverse,
-        keys_only: args.keys_only,
-        ..ScanFilter::default()
-    };
-    let mut listing = Listing::new(settings, connection, filter);
-    if let Some(limit) = args.limit.or(default_limit(settings, TABLE_ROWS)) {
-        let items = listing.collect(limit).await?;
-        verify_checksums(&items, &args)?;
-        output::write(&render(settings, &items, &args, listing.is_truncated())?)?;
-    } else {
-        print_all(settings, &mut listing, &args).await?;
+/// List keys and their values (sorted within a key group)
+#[derive(Debug, Args)]
+#[command(after_help = "\
+In a keyspace created with --group-by /, a PREFIX that includes the delimiter (such as ann/) selects
+one key group. Its keys are listed in sorted order, and the cost is proportional to the output. Any
+other listing scans the whole keyspace and is unordered.
+
+Examples:
+  kvctl ls user:
+  kvctl -k events ls ann/ --reverse --limit 10
+  kvctl -k events ls ann/ --from 2026-12-01 --to 2026-12-08 --keys-only")]
+pub(crate) struct LsArgs {
+    /// List only keys with this prefix
+    #[arg(value_name = "PREFIX")]
+    pub prefix: Option<OsString>,
+    /// Start the listing at the key formed by appending TEXT to PREFIX. Requires a prefix within a
+    /// key group
+    #[arg(long, value_name = "TEXT")]
+    pub from: Option<OsString>,
+    /// End the listing before the key formed by appending TEXT to PREFIX. Requires a prefix within
+    /// a key group
+    #[arg(long, value_name = "TEXT")]
+    pub to: Option<OsString>,
+    /// List keys in descending order. Requires a prefix within a key group
+    #[arg(long)]
+    pub reverse: bool,
+    /// Maximum number of keys to list [default: all, or 100 in a table on a terminal]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub limit: Option<u32>,
+    /// List keys without their values
+    #[arg(long)]
+    pub keys_only: bool,
+}
+
+impl Run for LsArgs {
+    const PROPERTIES: Properties = READ_KEYS;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(mut self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let filter = ScanFilter {
+            prefix: key::parse_prefix(self.prefix.take()),
+            from: key::parse_prefix(self.from.take()),
+            to: key::parse_prefix(self.to.take()),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+            ..ScanFilter::default()
+        };
+        let mut listing = Listing::new(settings, connection, filter);
+        if let Some(limit) = self.limit.or(default_limit(settings, TABLE_ROWS)) {
+            let items = listing.collect(limit).await?;
+            verify_checksums(&items, &self)?;
+            output::write(&render(settings, &items, &self, listing.is_truncated())?)?;
+        } else {
+            print_all(settings, &mut listing, &self).await?;
+        }
+        listing.finish().await
     }
-    listing.finish().await
 }
 
 /// Prints each page as it arrives, because the keyspace may not fit in memory.
@@ -197,7 +236,7 @@ fn render(
     let listed = found.iter().map(|item| ListedKey::from_item(item, keys_only));
     let answer = CommandResult {
         names: found.iter().map(|item| item.key.clone()).collect(),
-        envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>())
+        envelope: &Envelope::without_cluster(SCHEMA.name, listed.collect::<Vec<_>>())
             .with_truncation(is_truncated),
         heading: String::new(),
         table,

@@ -2,49 +2,144 @@
 //!
 //! [`PutArgs`] has the flags and the help text.
 
+mod input;
+
 use super::get::{fetch_key, write_context_file};
 use super::keyspace::fetch_keyspace;
 use super::write::{
-    PutParams, TRIES_MAX, check_replaceable, context_from_flags, parse_precondition,
+    PutParams, TRIES_MAX, WriteOutput, check_replaceable, context_from_flags, parse_precondition,
     print_write_result, read_current_values, send_put,
 };
-use crate::args::{KeyArg, PutArgs};
+use crate::args::{ContextOptions, KeyArg, WriteQuorum, parse_ttl};
+use crate::command::{CHANGE_KEYS, Properties, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, value};
+use crate::output::Schema;
+use crate::{key, slips};
 use bytes::Bytes;
+use clap::Args;
 use proto::v1::{Mode, OnlyIf, Sibling, WriteReply};
+use std::ffi::OsString;
+use std::path::PathBuf;
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    mut args: PutArgs,
-) -> Result<Exit, Failure> {
-    // Check the arguments before reading the value, which may have to wait for stdin.
-    let key = key::parse_one(take_key(&mut args)?)?;
-    let target = parse_target(&args)?;
-    let value = value::read_put_value(&mut args).await?;
+pub(crate) const SCHEMA: Schema = Schema::bare::<WriteOutput>("kvctl.put/v1");
 
-    let put = Put { settings, connection, args: &args, key: &key, value };
-    let reply = match target {
-        Target::Current => put.replace_current_value().await?,
-        // A linearizable keyspace would treat the empty context as no condition.
-        Target::Context { context, .. }
-            if context.is_empty()
-                && args.causality.context.is_some()
-                && fetch_keyspace(settings, connection).await?.mode() == Mode::Linearizable =>
-        {
-            put.send(context, OnlyIf::Absent).await?
-        }
-        Target::Context { context, only_if } => put.send(context, only_if).await?,
-    };
+/// Store a value
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "kvctl put [OPTIONS] KEY [VALUE]",
+    after_help = "\
+The value comes from the VALUE argument, --value-file, --value-b64, --value-hex or stdin. Stdin is
+not used if it is a terminal, the null device or a file that has already been read from. Empty stdin
+is rejected. To store an empty value, pass '' or name an empty regular file with --value-file.
 
-    write_context_file(args.context_out.as_deref(), &reply.context)
-        .map_err(|failure| failure.state("the value was stored, but its context was not saved"))?;
-    print_write_result(settings, "kvctl.put/v1", &key, reply)?;
-    Ok(Exit::Ok)
+Without --context, the key's current context is read first, so the put replaces the existing value.
+The put is rejected (exit 4) if the key has siblings.
+
+In a shell loop that reads from a pipe, a put without a value consumes the rest of the pipe. Add `<
+/dev/null` to prevent this. A key or value that resembles an option, such as -q or --name, must
+follow `--`.
+
+Examples:
+  kvctl put user:42 '{\"cart\":[1]}'
+  kvctl put photo:7 < photo.jpg
+  kvctl put user:42 --context @c --value-file v
+  kvctl put user:42 merged --resolve
+  list | while read -r key value; do kvctl put -- \"$key\" $value < /dev/null; done"
+)]
+pub(crate) struct PutArgs {
+    /// Key to write, taken literally without decoding
+    #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
+    pub key: Option<OsString>,
+    /// Value to store, taken literally without decoding
+    #[arg(value_name = "VALUE", allow_hyphen_values = true)]
+    pub value: Option<OsString>,
+    /// Base64-encoded key
+    #[arg(long, value_name = "BASE64", conflicts_with = "key_hex")]
+    pub key_b64: Option<String>,
+    /// Hex-encoded key
+    #[arg(long, value_name = "HEX")]
+    pub key_hex: Option<String>,
+    /// Read the value from this file; use `-` for stdin
+    #[arg(long, value_name = "FILE", group = "value_source")]
+    pub value_file: Option<PathBuf>,
+    /// Base64-encoded value
+    #[arg(long, value_name = "BASE64", group = "value_source")]
+    pub value_b64: Option<String>,
+    /// Hex-encoded value
+    #[arg(long, value_name = "HEX", group = "value_source")]
+    pub value_hex: Option<String>,
+    #[command(flatten)]
+    pub causality: ContextOptions,
+    /// Write only if the key has no value. Otherwise, exit with code 4. Requires a linearizable
+    /// keyspace
+    #[arg(long, conflicts_with_all = ["context", "blind", "resolve", "if_context"])]
+    pub if_absent: bool,
+    /// Write only if the key has not changed since this causal context was returned. Otherwise,
+    /// exit with code 4. Use @FILE to read the context from a file. Requires a linearizable
+    /// keyspace
+    #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["context", "blind", "resolve"])]
+    pub if_context: Option<String>,
+    #[command(flatten)]
+    pub quorum: WriteQuorum,
+    /// Time to live of the value, such as 30m or 7d. Use 0 for no expiry [default: the keyspace's
+    /// TTL]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub ttl: Option<u64>,
+    /// If the key is a Redis hash, set or sorted set, keep its type instead of storing a string. The
+    /// value must be in the JSON form that `kvctl get` prints
+    #[arg(long)]
+    pub keep_type: bool,
+    /// Give the new value the expiry time of the current one
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_ttl: bool,
+    /// Write the new causal context to this file
+    #[arg(long, value_name = "FILE")]
+    pub context_out: Option<PathBuf>,
+    /// Show the result of the write on each replica
+    #[arg(long)]
+    pub explain: bool,
+}
+
+impl Run for PutArgs {
+    const PROPERTIES: Properties = CHANGE_KEYS;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    fn validate(&self) -> Result<(), Failure> {
+        // With an encoded key, the only positional argument is the value.
+        let has_encoded_key = self.key_b64.is_some() || self.key_hex.is_some();
+        let value = if has_encoded_key { &self.key } else { &self.value };
+        value.as_ref().map_or(Ok(()), slips::check_value)
+    }
+
+    async fn run(mut self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        // Check the arguments before reading the value, which may have to wait for stdin.
+        let key = key::parse_one(take_key(&mut self)?)?;
+        let target = parse_target(&self)?;
+        let value = input::read_put_value(&mut self).await?;
+
+        let put = Put { settings, connection, args: &self, key: &key, value };
+        let reply = match target {
+            Target::Current => put.replace_current_value().await?,
+            // A linearizable keyspace would treat the empty context as no condition.
+            Target::Context { context, .. }
+                if context.is_empty()
+                    && self.causality.context.is_some()
+                    && fetch_keyspace(settings, connection).await?.mode() == Mode::Linearizable =>
+            {
+                put.send(context, OnlyIf::Absent).await?
+            }
+            Target::Context { context, only_if } => put.send(context, only_if).await?,
+        };
+
+        write_context_file(self.context_out.as_deref(), &reply.context).map_err(|failure| {
+            failure.state("the value was stored, but its context was not saved")
+        })?;
+        print_write_result(settings, SCHEMA.name, &key, reply)?;
+        Ok(Exit::Ok)
+    }
 }
 
 /// The values that a put replaces.

@@ -2,98 +2,180 @@
 //! supplies an external command that merges them.
 
 use super::get::{fetch_key, fetch_metadata, not_found_error, siblings_error};
-use super::write::{PutParams, print_write_result, send_put};
-use crate::args::{ResolveArgs, SiblingSelector};
+use super::write::{PutParams, WriteOutput, print_write_result, send_put};
+use crate::args::format::Format;
+use crate::args::{KeyArg, WriteQuorum};
+use crate::command::{CHANGE_KEYS, Properties, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{self, print_note};
+use crate::output::{self, Schema, print_note};
 use crate::value::{SENDABLE_BYTES_MAX, check_size, sha256_hex};
 use crate::{counter, key};
 use bytes::Bytes;
+use clap::Args;
 use proto::v1::Sibling;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
+const SCHEMA: Schema = Schema::bare::<WriteOutput>("kvctl.resolve/v1");
+
 /// Maximum number of merge attempts when other clients write the key concurrently.
 const ATTEMPTS_MAX: usize = 4;
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: ResolveArgs,
-) -> Result<Exit, Failure> {
-    let key = key::parse_one(args.key.clone())?;
-    // A part that the read missed would reappear beside the sum, which may include its earlier total.
-    let r = if args.sum_integers {
-        Some(count_replicas(settings, connection, &key).await?)
-    } else {
-        None
-    };
-    for round in 1.. {
-        let found = fetch_key(settings, connection, &key, r, false).await?;
-        match found.siblings.as_slice() {
-            [] => return Err(not_found_error(settings, &key)),
-            // A dry run never writes, so this is still the first round.
-            [only] if args.dry_run => return output::write(&only.value).map(|()| Exit::Ok),
-            [_] => {
-                if round == 1 {
-                    print_note(
-                        settings,
-                        &format!(
-                            "{} has only one value; nothing was written",
-                            key::to_display_string(&key)
-                        ),
-                    );
-                }
-                return Ok(Exit::Ok);
-            }
-            _ => {}
-        }
-        let parts = found.siblings.iter().map(|sibling| &sibling.value[..]);
-        let may_lose_parts = args.pick.is_some()
-            && !args.plain_integers
-            && found.siblings.iter().any(counter::may_be_counter_part);
-        match counter::sum_counter_parts(parts).filter(|_| may_lose_parts) {
-            Some(sum) if round == 1 => {
-                return Err(possible_counter_error(&key, &found.siblings, sum));
-            }
-            Some(_) => break,
-            None => {}
-        }
-        let value = match (&args.pick, &args.exec) {
-            (Some(pick), _) => pick_value(&key, &found.siblings, pick)?,
-            (None, Some(command)) => run_merge_command(&key, &found.siblings, command).await?,
-            (None, None) => sum_values(&key, &found.siblings)?,
-        };
-        if args.dry_run {
-            return output::write(&value).map(|()| Exit::Ok);
-        }
-        check_size(value.len())?;
-        let mut write = PutParams::new(&key, value, found.context, None)?;
-        write.keep_expiry(connection, &found.siblings).await?;
-        let reply = send_put(settings, connection, write, &args.quorum).await?;
-        if reply.siblings <= 1 {
-            print_write_result(settings, "kvctl.resolve/v1", &key, reply)?;
-            return Ok(Exit::Ok);
-        }
-        // An index or hash refers to the siblings that the user saw, so it cannot be reused after
-        // they change. A concurrent value may be another client's sum of the same siblings.
-        if round == ATTEMPTS_MAX
-            || args.sum_integers
-            || matches!(args.pick, Some(SiblingSelector::Number(_) | SiblingSelector::Sha256(_)))
-        {
-            break;
+/// Replace a key's siblings with a single value
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Replaces all current values of the key with a single value. With --exec, a command run by sh merges
+the siblings. It receives them on standard input, each starting on a new line, and as the files
+\"$1\", \"$2\" and so on. Its unmodified output becomes the new value. If the command fails, nothing
+is written. If the key is modified concurrently, the command runs again with the new siblings.
+
+Without --plain-integers, --pick refuses several integers if one of them is a counter or was written
+before the cluster was upgraded from kvd 0.1.0. To sum them, use --sum-integers.
+
+Examples:
+  kvctl resolve cart:7 --pick newest
+  kvctl resolve cart:7 --pick sha256:9b1f
+  kvctl resolve cart:7 --exec 'jq -cjs add'
+  kvctl resolve list:7 --exec 'sort -u' --dry-run")]
+pub(crate) struct ResolveArgs {
+    #[command(flatten)]
+    pub key: KeyArg,
+    /// Select the sibling to keep. Specify an index, `newest` for the latest write timestamp, or a
+    /// prefix of the value's SHA-256 digest
+    #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_sibling_selector, required_unless_present_any = ["exec", "sum_integers"])]
+    pub pick: Option<SiblingSelector>,
+    /// Shell command that merges the siblings into one value
+    #[arg(long, value_name = "COMMAND", conflicts_with = "pick")]
+    pub exec: Option<OsString>,
+    /// Replace integer siblings with their sum, which converts a counter from kvd 0.1.0. Reads every
+    /// replica. Do not use this for values from concurrent puts
+    #[arg(long, conflicts_with_all = ["pick", "exec", "plain_integers"])]
+    pub sum_integers: bool,
+    /// Allow --pick to discard integer siblings. Do not use this for counters, because the
+    /// discarded increments would be lost
+    #[arg(long, conflicts_with = "exec")]
+    pub plain_integers: bool,
+    /// Print the resolved value without writing it
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub quorum: WriteQuorum,
+}
+
+/// The sibling that `resolve --pick` keeps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SiblingSelector {
+    Number(usize),
+    Newest,
+    /// Selects the sibling whose SHA-256 digest starts with this hex prefix.
+    Sha256(String),
+}
+
+fn parse_sibling_selector(text: &str) -> Result<SiblingSelector, String> {
+    if text == "newest" {
+        return Ok(SiblingSelector::Newest);
+    }
+    if let Some(digits) = text.strip_prefix("sha256:") {
+        let is_hex = !digits.is_empty() && digits.chars().all(|digit| digit.is_ascii_hexdigit());
+        return is_hex
+            .then(|| SiblingSelector::Sha256(digits.to_lowercase()))
+            .ok_or_else(|| "expected hex digits after sha256:".to_owned());
+    }
+    text.parse().map(SiblingSelector::Number).map_err(|_| {
+        "expected a sibling index, `newest`, or `sha256:` followed by hex digits".to_owned()
+    })
+}
+
+impl Run for ResolveArgs {
+    const PROPERTIES: Properties = CHANGE_KEYS;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    fn properties(&self) -> Properties {
+        if self.dry_run {
+            CHANGE_KEYS.printing(&[Format::Table, Format::Raw])
+        } else {
+            Self::PROPERTIES
         }
     }
-    let now = fetch_key(settings, connection, &key, None, false).await?;
-    let advice = format!("kvctl get {} -o json", key::to_shell_argument(&key));
-    Err(siblings_error(&key, &now.siblings, &advice)
-        .state("another client wrote a value concurrently; both values were kept"))
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let key = key::parse_one(self.key.clone())?;
+        // A part that the read missed would reappear beside the sum, which may include its earlier total.
+        let r = if self.sum_integers {
+            Some(count_replicas(settings, connection, &key).await?)
+        } else {
+            None
+        };
+        for round in 1.. {
+            let found = fetch_key(settings, connection, &key, r, false).await?;
+            match found.siblings.as_slice() {
+                [] => return Err(not_found_error(settings, &key)),
+                // A dry run never writes, so this is still the first round.
+                [only] if self.dry_run => return output::write(&only.value).map(|()| Exit::Ok),
+                [_] => {
+                    if round == 1 {
+                        print_note(
+                            settings,
+                            &format!(
+                                "{} has only one value; nothing was written",
+                                key::to_display_string(&key)
+                            ),
+                        );
+                    }
+                    return Ok(Exit::Ok);
+                }
+                _ => {}
+            }
+            let parts = found.siblings.iter().map(|sibling| &sibling.value[..]);
+            let may_lose_parts = self.pick.is_some()
+                && !self.plain_integers
+                && found.siblings.iter().any(counter::may_be_counter_part);
+            match counter::sum_counter_parts(parts).filter(|_| may_lose_parts) {
+                Some(sum) if round == 1 => {
+                    return Err(possible_counter_error(&key, &found.siblings, sum));
+                }
+                Some(_) => break,
+                None => {}
+            }
+            let value = match (&self.pick, &self.exec) {
+                (Some(pick), _) => pick_value(&key, &found.siblings, pick)?,
+                (None, Some(command)) => run_merge_command(&key, &found.siblings, command).await?,
+                (None, None) => sum_values(&key, &found.siblings)?,
+            };
+            if self.dry_run {
+                return output::write(&value).map(|()| Exit::Ok);
+            }
+            check_size(value.len())?;
+            let mut write = PutParams::new(&key, value, found.context, None)?;
+            write.keep_expiry(connection, &found.siblings).await?;
+            let reply = send_put(settings, connection, write, &self.quorum).await?;
+            if reply.siblings <= 1 {
+                print_write_result(settings, SCHEMA.name, &key, reply)?;
+                return Ok(Exit::Ok);
+            }
+            // An index or hash refers to the siblings that the user saw, so it cannot be reused after
+            // they change. A concurrent value may be another client's sum of the same siblings.
+            if round == ATTEMPTS_MAX
+                || self.sum_integers
+                || matches!(
+                    self.pick,
+                    Some(SiblingSelector::Number(_) | SiblingSelector::Sha256(_))
+                )
+            {
+                break;
+            }
+        }
+        let now = fetch_key(settings, connection, &key, None, false).await?;
+        let advice = format!("kvctl get {} -o json", key::to_shell_argument(&key));
+        Err(siblings_error(&key, &now.siblings, &advice)
+            .state("another client wrote a value concurrently; both values were kept"))
+    }
 }
 
 fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
@@ -271,5 +353,18 @@ mod tests {
         );
         assert_eq!(picked(SiblingSelector::Sha256("ffff".into())), Err(Exit::NotFound));
         assert_eq!(picked(SiblingSelector::Sha256(String::new())), Err(Exit::Usage));
+    }
+
+    #[test]
+    fn sibling_is_picked_by_index_age_or_hash() {
+        assert_eq!(parse_sibling_selector("0"), Ok(SiblingSelector::Number(0)));
+        assert_eq!(parse_sibling_selector("newest"), Ok(SiblingSelector::Newest));
+        assert_eq!(
+            parse_sibling_selector("sha256:9B1f"),
+            Ok(SiblingSelector::Sha256("9b1f".into()))
+        );
+        for bad in ["", "-1", "oldest", "sha256:", "sha256:xyz", "9b1f"] {
+            assert!(parse_sibling_selector(bad).is_err(), "{bad}");
+        }
     }
 }

@@ -1,37 +1,58 @@
 //! `touch`: changes the TTL of a value.
 
 use super::keyspace::fetch_keyspace;
-use super::write::print_write_result;
-use crate::args::TouchArgs;
+use super::write::{WriteOutput, print_write_result};
+use crate::args::{KeyArg, parse_ttl};
+use crate::command::{CHANGE_KEYS, Properties, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
+use crate::output::Schema;
+use clap::Args;
 use proto::v1::{Mode, TouchRequest};
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: TouchArgs,
-) -> Result<Exit, Failure> {
-    let key = key::parse_one(args.key)?;
-    if args.ttl.is_none() {
-        check_default_ttl(settings, connection, &key::to_shell_argument(&key)).await?;
+const SCHEMA: Schema = Schema::bare::<WriteOutput>("kvctl.touch/v1");
+
+/// Change the time to live (TTL) of a key
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl touch session:42 --ttl 30m\n  kvctl touch session:42 --ttl 0  # \
+         never expire"
+)]
+pub(crate) struct TouchArgs {
+    #[command(flatten)]
+    pub key: KeyArg,
+    /// New time to live, such as 30m or 7d. Use 0 for no expiry. Required unless the keyspace has a
+    /// default TTL
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub ttl: Option<u64>,
+}
+
+impl Run for TouchArgs {
+    const PROPERTIES: Properties = CHANGE_KEYS;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let key = key::parse_one(self.key)?;
+        if self.ttl.is_none() {
+            check_default_ttl(settings, connection, &key::to_shell_argument(&key)).await?;
+        }
+        let action = format!("touch {}", key::to_display_string(&key));
+        let reply = connection
+            // An abandoned attempt must not change the expiry of a later value.
+            .call(&action, RetryPolicy::OrderedWrite, |budget| TouchRequest {
+                keyspace: settings.keyspace.clone(),
+                key: key.clone(),
+                ttl_ms: self.ttl,
+                timeout_ms: server_timeout_ms(budget),
+                ..Default::default()
+            })
+            .await?;
+        print_write_result(settings, SCHEMA.name, &key, reply)?;
+        Ok(Exit::Ok)
     }
-    let action = format!("touch {}", key::to_display_string(&key));
-    let reply = connection
-        // An abandoned attempt must not change the expiry of a later value.
-        .call(&action, RetryPolicy::OrderedWrite, |budget| TouchRequest {
-            keyspace: settings.keyspace.clone(),
-            key: key.clone(),
-            ttl_ms: args.ttl,
-            timeout_ms: server_timeout_ms(budget),
-            ..Default::default()
-        })
-        .await?;
-    print_write_result(settings, "kvctl.touch/v1", &key, reply)?;
-    Ok(Exit::Ok)
 }
 
 /// Fails unless the keyspace has a default TTL. Nodes before version 0.12.0 would make the value

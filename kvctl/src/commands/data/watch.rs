@@ -1,25 +1,31 @@
 //! `watch`: prints the current state of a key or key group, and then each change.
 
 use super::ls::ListedKey;
-use crate::args::{KeyArg, WatchArgs};
+use crate::args::KeyArg;
+use crate::command::{Properties, READ_KEYS, Run, TEXT_OR_JSON};
 use crate::config::Settings;
 use crate::connection::{Connection, call_error};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output, value};
+use crate::output::{self, Schema};
+use crate::{key, value};
+use clap::{ArgGroup, Args};
 use kvd_client::cluster::Subscription;
 use proto::v1::{ScanItem, Sibling, WatchReply, WatchRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::ffi::OsString;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
+
+const SCHEMA: Schema = Schema::bare::<WatchEvent>("kvctl.watch/v1");
 
 /// The time for which a watch that has started tries to resume before it fails.
 const RESUME_PERIOD: Duration = Duration::from_secs(60);
 
 /// One line of the JSON output of `watch`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct WatchEvent {
+struct WatchEvent {
     schema: &'static str,
     event: EventKind,
     /// The key and its values. Present in `put` and `delete` events.
@@ -40,34 +46,70 @@ enum EventKind {
     Synced,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: WatchArgs,
-) -> Result<Exit, Failure> {
-    let WatchArgs { key, key_b64, key_hex, prefix, count, keys_only } = args;
-    let mut request = WatchRequest {
-        keyspace: settings.keyspace.clone(),
-        without_values: keys_only,
-        consistency: settings.locality.consistency.into(),
-        region: settings.locality.region.clone(),
-        ..WatchRequest::default()
-    };
-    match prefix {
-        Some(_) => request.prefix = key::parse_prefix(prefix),
-        None => request.key = key::parse_one(KeyArg { key, key_b64, key_hex })?,
+/// Print the current state of a key or key group, and then each change
+#[derive(Debug, Args)]
+#[command(
+    group = ArgGroup::new("target").required(true).args(["key", "key_b64", "key_hex", "prefix"]),
+    after_help = "\
+Each line is an event. `reset` starts a snapshot of the current state, and `synced` ends it. `put`
+reports the values of a key, and `delete` reports that a key was deleted or has expired. Intermediate
+values may be skipped. If the node fails, the watch resumes on another node.
+
+Examples:
+  kvctl watch config
+  kvctl watch config --count 1    # wait for the next change
+  kvctl -k events watch --prefix ann/ -o jsonl"
+)]
+pub(crate) struct WatchArgs {
+    /// Key to watch, taken literally without decoding
+    #[arg(value_name = "KEY")]
+    pub key: Option<OsString>,
+    /// Base64-encoded key
+    #[arg(long, value_name = "BASE64")]
+    pub key_b64: Option<String>,
+    /// Hex-encoded key
+    #[arg(long, value_name = "HEX")]
+    pub key_hex: Option<String>,
+    /// Watch all keys of this key group. The prefix must end with the group's separator
+    #[arg(long, value_name = "GROUP")]
+    pub prefix: Option<OsString>,
+    /// Exit after N changes that follow the initial snapshot. A later snapshot counts as one change
+    #[arg(long, value_name = "N")]
+    pub count: Option<u64>,
+    /// Report changes without their values
+    #[arg(long)]
+    pub keys_only: bool,
+}
+
+impl Run for WatchArgs {
+    const PROPERTIES: Properties = READ_KEYS.printing(TEXT_OR_JSON).waiting().streaming();
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let WatchArgs { key, key_b64, key_hex, prefix, count, keys_only } = self;
+        let mut request = WatchRequest {
+            keyspace: settings.keyspace.clone(),
+            without_values: keys_only,
+            consistency: settings.locality.consistency.into(),
+            region: settings.locality.region.clone(),
+            ..WatchRequest::default()
+        };
+        match prefix {
+            Some(_) => request.prefix = key::parse_prefix(prefix),
+            None => request.key = key::parse_one(KeyArg { key, key_b64, key_hex })?,
+        }
+        // The initial snapshot counts like a later one.
+        let remaining = count.map(|count| count.saturating_add(1));
+        let mut printer = Printer { settings, keys_only, remaining, is_in_snapshot: false };
+        let watching = follow(connection, request, |reply| printer.print_reply(&reply));
+        let limit = settings.wait_timeout.unwrap_or(Duration::MAX);
+        tokio::time::timeout(limit, watching).await.map_err(|_| {
+            Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "the watch timed out")
+                .why(format!("--timeout limits the watch to {}", proto::duration::format(limit)))
+                .advice("omit --timeout to watch until interrupted")
+        })??;
+        Ok(Exit::Ok)
     }
-    // The initial snapshot counts like a later one.
-    let remaining = count.map(|count| count.saturating_add(1));
-    let mut printer = Printer { settings, keys_only, remaining, is_in_snapshot: false };
-    let watching = follow(connection, request, |reply| printer.print_reply(&reply));
-    let limit = settings.wait_timeout.unwrap_or(Duration::MAX);
-    tokio::time::timeout(limit, watching).await.map_err(|_| {
-        Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "the watch timed out")
-            .why(format!("--timeout limits the watch to {}", proto::duration::format(limit)))
-            .advice("omit --timeout to watch until interrupted")
-    })??;
-    Ok(Exit::Ok)
 }
 
 /// Passes each reply to `handle` until it breaks. After a transient failure, resumes on another node.
@@ -153,7 +195,7 @@ impl Printer<'_> {
             let item = item.map(|item| ListedKey::from_item(item, self.keys_only));
             return output::print_json(
                 self.settings,
-                &WatchEvent { schema: "kvctl.watch/v1", event, item },
+                &WatchEvent { schema: SCHEMA.name, event, item },
             );
         }
         let mut line = format!("{event:?}").to_lowercase();

@@ -1,19 +1,23 @@
 //! `nodes acknowledge-loss`: clears the warning that keys may be missing.
 
+use crate::command::{CHANGE, Properties, Run};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, Schema};
+use clap::Args;
 use proto::v1::{AcknowledgeLossRequest, LossView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::enveloped::<Vec<LossJson>>("kvctl.nodes.acknowledge-loss/v1");
+
 /// The JSON output for one node.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct LossJson {
+struct LossJson {
     node: String,
     /// `acknowledged`, `unacknowledged` in a dry run, `none` if the node had no warning, or `failed`.
     state: &'static str,
@@ -25,30 +29,47 @@ pub(crate) struct LossJson {
     error: Option<String>,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    request: AcknowledgeLossRequest,
-) -> Result<Exit, Failure> {
-    let preview = AcknowledgeLossRequest { dry_run: true, ..request.clone() };
-    let listing = connection.call("listing data losses", RetryPolicy::Read, |_| preview.clone());
-    let mut losses = listing.await?.nodes;
-    if !request.dry_run {
-        check_ready(&losses)?;
-    }
-    if !request.dry_run && losses.iter().any(|loss| loss.has_loss) {
-        confirm(settings, build_prompt(&losses)).await?;
-        let acknowledging =
-            connection.call("acknowledging the loss", RetryPolicy::Once, |_| request.clone());
-        losses = acknowledging.await?.nodes;
-    }
+/// Clear the warning that keys may be missing, and delete the nodes' damaged files
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Restore the missing keys from a backup first. After this command, new backups are marked as\ncomplete even if keys are still missing.\n\nExamples:\n  kvctl nodes acknowledge-loss n2 n3 --dry-run\n  kvctl nodes acknowledge-loss n2 n3"
+)]
+pub(crate) struct AcknowledgeLossArgs {
+    /// Names of the nodes
+    #[arg(value_name = "NODE", required = true)]
+    nodes: Vec<String>,
+    /// Show each node's loss and damaged files without changing anything
+    #[arg(long)]
+    dry_run: bool,
+}
 
-    print_losses(
-        settings,
-        &losses,
-        if request.dry_run { "unacknowledged" } else { "acknowledged" },
-    )?;
-    Ok(if losses.iter().all(|loss| loss.error.is_empty()) { Exit::Ok } else { Exit::Partial })
+impl Run for AcknowledgeLossArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let request = AcknowledgeLossRequest { nodes: self.nodes, dry_run: self.dry_run };
+        let preview = AcknowledgeLossRequest { dry_run: true, ..request.clone() };
+        let listing =
+            connection.call("listing data losses", RetryPolicy::Read, |_| preview.clone());
+        let mut losses = listing.await?.nodes;
+        if !request.dry_run {
+            check_ready(&losses)?;
+        }
+        if !request.dry_run && losses.iter().any(|loss| loss.has_loss) {
+            confirm(settings, build_prompt(&losses)).await?;
+            let acknowledging =
+                connection.call("acknowledging the loss", RetryPolicy::Once, |_| request.clone());
+            losses = acknowledging.await?.nodes;
+        }
+
+        print_losses(
+            settings,
+            &losses,
+            if request.dry_run { "unacknowledged" } else { "acknowledged" },
+        )?;
+        Ok(if losses.iter().all(|loss| loss.error.is_empty()) { Exit::Ok } else { Exit::Partial })
+    }
 }
 
 /// Fails unless the operator can review the losses of all the named nodes.
@@ -108,6 +129,6 @@ fn print_losses(
         table.add_row(cells.map(Into::into).into());
     }
     let names = losses.iter().filter(|loss| loss.has_loss).map(|loss| loss.node.clone()).collect();
-    let envelope = &Envelope::without_cluster("kvctl.nodes.acknowledge-loss/v1", data);
+    let envelope = &Envelope::without_cluster(SCHEMA.name, data);
     CommandResult { names, envelope, heading: String::new(), table }.print(settings)
 }

@@ -1,25 +1,30 @@
 //! `certs list|reload`: lists or reloads the nodes' TLS certificates.
 
 use super::jobs::{format_optional_time, none_if_empty};
+use crate::command::{CHANGE, Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, Schema, print_note};
 use crate::time::now_ms;
+use clap::Args;
 use proto::natural;
 use proto::tls::span;
 use proto::v1::{CertsReply, CertsRequest, CertsView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<CertJson>>("kvctl.certs.list/v1");
+const RELOAD_SCHEMA: Schema = Schema::enveloped::<Vec<CertJson>>("kvctl.certs.reload/v1");
+
 /// Certificates that expire within this many seconds are highlighted.
 const EXPIRY_WARNING_SECONDS: i64 = 14 * 86_400;
 
 /// The JSON output for one node's TLS certificate.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct CertJson {
+struct CertJson {
     node: String,
     tls: bool,
     subject: Option<String>,
@@ -47,31 +52,56 @@ struct TrustJson {
     access_differs: bool,
 }
 
-pub(crate) async fn list(
-    settings: &Settings,
-    connection: &Connection,
+/// List each node's certificate and expiry, and differences in CAs or access rules
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl certs list\n  kvctl certs list -o json | jq -r '.data[].not_after'"
+)]
+pub(crate) struct ListCertsArgs {
+    /// Show only this node's certificate
+    #[arg(long, value_name = "NAME")]
     node: Option<String>,
-) -> Result<Exit, Failure> {
-    let reply = send_request(connection, false, node).await?;
-    print_certs(settings, "kvctl.certs.list/v1", &reply)?;
-    let is_partial = reply.nodes.iter().any(|view| !view.error.is_empty());
-    Ok(if is_partial { Exit::Partial } else { Exit::Ok })
 }
 
-pub(crate) async fn reload(
-    settings: &Settings,
-    connection: &Connection,
+impl Run for ListCertsArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let node = self.node;
+        let reply = send_request(connection, false, node).await?;
+        print_certs(settings, LIST_SCHEMA.name, &reply)?;
+        let is_partial = reply.nodes.iter().any(|view| !view.error.is_empty());
+        Ok(if is_partial { Exit::Partial } else { Exit::Ok })
+    }
+}
+
+/// Make the nodes reload their certificates and access files. Exits with code 12 if only some
+/// nodes succeed, or if their CAs or access rules differ afterwards
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl certs reload\n  kvctl certs reload --node n2")]
+pub(crate) struct ReloadCertsArgs {
+    /// Reload the files only on this node
+    #[arg(long, value_name = "NAME")]
     node: Option<String>,
-) -> Result<Exit, Failure> {
-    let reply = send_request(connection, true, node).await?;
-    print_certs(settings, "kvctl.certs.reload/v1", &reply)?;
-    let failed = reply.nodes.iter().filter(|view| !view.error.is_empty()).count();
-    Ok(match failed {
-        0 if reply.nodes.iter().any(differs) => Exit::Partial,
-        0 => Exit::Ok,
-        all if all == reply.nodes.len() => Exit::Refused,
-        _ => Exit::Partial,
-    })
+}
+
+impl Run for ReloadCertsArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[RELOAD_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let node = self.node;
+        let reply = send_request(connection, true, node).await?;
+        print_certs(settings, RELOAD_SCHEMA.name, &reply)?;
+        let failed = reply.nodes.iter().filter(|view| !view.error.is_empty()).count();
+        Ok(match failed {
+            0 if reply.nodes.iter().any(differs) => Exit::Partial,
+            0 => Exit::Ok,
+            all if all == reply.nodes.len() => Exit::Refused,
+            _ => Exit::Partial,
+        })
+    }
 }
 
 async fn send_request(

@@ -1,11 +1,21 @@
 //! `compact start|status`: rewrites data files to reclaim free space.
 
-use super::jobs::{JobAction, JobStatus, format_optional_time, none_if_empty};
+use super::jobs::{self, JobAction, JobStatus, format_optional_time, none_if_empty};
+use crate::command::{CHANGE, Properties, READ, Run};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::Schema;
 use crate::output::table::{Cell, Table, Tone};
+use clap::Args;
 use proto::format::size;
 use proto::v1::{CompactReply, CompactRequest, CompactView};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+const START_SCHEMA: Schema = Schema::enveloped::<Vec<CompactJson>>("kvctl.compact.start/v1");
+const STATUS_SCHEMA: Schema = Schema::enveloped::<Vec<CompactJson>>("kvctl.compact.status/v1");
 
 /// The JSON output for one node's compaction status.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -22,14 +32,50 @@ pub(crate) struct CompactJson {
     error: Option<String>,
 }
 
+/// Start compacting the database files in the background
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl compact start\n  kvctl compact start --node n2")]
+pub(crate) struct CompactStartArgs {
+    /// Compact only this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for CompactStartArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[START_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<CompactView>(settings, connection, JobAction::Start, self.node).await
+    }
+}
+
+/// Show compaction progress. Exits with code 11 if a compaction failed
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl compact status\n  kvctl compact status -o json")]
+pub(crate) struct CompactStatusArgs {
+    /// Show compaction progress only for this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for CompactStatusArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[STATUS_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<CompactView>(settings, connection, JobAction::Status, self.node).await
+    }
+}
+
 impl JobStatus for CompactView {
     type Json = CompactJson;
     type Request = CompactRequest;
 
     fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
-            JobAction::Start => ("kvctl.compact.start/v1", "starting compactions"),
-            JobAction::Status => ("kvctl.compact.status/v1", "fetching compaction status"),
+            JobAction::Start => (START_SCHEMA.name, "starting compactions"),
+            JobAction::Status => (STATUS_SCHEMA.name, "fetching compaction status"),
         }
     }
 

@@ -1,10 +1,20 @@
 //! `gc run|status`: starts tombstone garbage collection or shows its status.
 
-use super::jobs::{JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
+use super::jobs::{self, JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
+use crate::command::{CHANGE, Properties, READ, Run};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::Schema;
 use crate::output::table::{Cell, Table, Tone};
+use clap::Args;
 use proto::v1::{GcReply, GcRequest, GcView};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+const START_SCHEMA: Schema = Schema::enveloped::<Vec<GcJson>>("kvctl.gc.run/v1");
+const STATUS_SCHEMA: Schema = Schema::enveloped::<Vec<GcJson>>("kvctl.gc.status/v1");
 
 /// The JSON output for one node's tombstone garbage collection status.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -20,14 +30,51 @@ pub(crate) struct GcJson {
     error: Option<String>,
 }
 
+/// Start tombstone garbage collection now. The grace period still applies
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl gc run\n  kvctl gc run --node n2")]
+pub(crate) struct GcRunArgs {
+    /// Collect tombstones only on this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for GcRunArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[START_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<GcView>(settings, connection, JobAction::Start, self.node).await
+    }
+}
+
+/// Show tombstone counts and the reasons why tombstones are retained. Exits with code 11 if
+/// garbage collection is blocked
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl gc status\n  kvctl gc status -o json")]
+pub(crate) struct GcStatusArgs {
+    /// Show tombstone counts only for this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for GcStatusArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[STATUS_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<GcView>(settings, connection, JobAction::Status, self.node).await
+    }
+}
+
 impl JobStatus for GcView {
     type Json = GcJson;
     type Request = GcRequest;
 
     fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
-            JobAction::Start => ("kvctl.gc.run/v1", "starting garbage collection"),
-            JobAction::Status => ("kvctl.gc.status/v1", "fetching tombstone collection status"),
+            JobAction::Start => (START_SCHEMA.name, "starting garbage collection"),
+            JobAction::Status => (STATUS_SCHEMA.name, "fetching tombstone collection status"),
         }
     }
 

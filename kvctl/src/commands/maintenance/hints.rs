@@ -1,30 +1,32 @@
 //! `hints list|pause|resume|replay|drop`: manages hinted handoff.
 
 use crate::advice;
-use crate::args::HintCheck;
+use crate::command::{CHANGE, Properties, READ, Run};
 use crate::config::Settings;
 use crate::confirm::{confirm_if_protected, confirmation_flag, format_target};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, Schema, print_note};
 use crate::poller::Poller;
 use crate::time::{format_rfc3339, now_ms};
-use proto::duration;
+use clap::{Args, ValueEnum};
 use proto::format::size;
-use proto::natural;
 use proto::v1::{HintAction, HintDropState, HintView, HintsReply, HintsRequest, NodeHints};
+use proto::{duration, natural};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
+
+const SCHEMA: Schema = Schema::enveloped::<Vec<HintJson>>("kvctl.hints/v1");
 
 /// The lowest protocol level at which nodes keep the hints that may be the only copy of a write.
 const SAFE_DROP_LEVEL: u32 = 13;
 
 /// The JSON output for the hints that one node stores on behalf of another node.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct HintJson {
+struct HintJson {
     node: String,
     target: Option<String>,
     state: &'static str,
@@ -50,57 +52,164 @@ impl HintFilter {
     }
 }
 
-/// Drops the hints that match the filter, waits for the outcome, and prints the remaining hints.
-pub(crate) async fn drop_hints(
-    settings: &Settings,
-    connection: &Connection,
-    filter: HintFilter,
-    if_exists: bool,
-    force: Option<HintCheck>,
-) -> Result<Exit, Failure> {
-    let allow_data_loss = force == Some(HintCheck::DataLoss);
-    if !settings.yes {
-        let effect = if allow_data_loss {
-            "the writes that no replica has stored will be lost"
-        } else {
-            "the target node will miss these writes until anti-entropy repairs them"
-        };
-        connection.fetch_metadata().await?;
-        let target = format_target(settings);
-        let message = format!("dropping hints requires confirmation{target}: {effect}");
-        return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", message)
-            .state("nothing was sent")
-            .advice(advice::format_rerun_command(&confirmation_flag(settings))));
+/// List pending hints, grouped by the node that stores them and their target node
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl hints list\n  kvctl hints list --for n2 -o json")]
+pub(crate) struct HintFilterArgs {
+    /// Show only hints stored on this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+    /// Show only hints destined for this node
+    #[arg(long = "for", value_name = "NODE")]
+    pub target: Option<String>,
+}
+
+impl Run for HintFilterArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let filter = HintFilter { node: self.node, target: self.target };
+        run_action(settings, connection, HintAction::List, filter).await
     }
-    if !allow_data_loss && connection.fetch_metadata().await?.protocol_level < SAFE_DROP_LEVEL {
-        let what = "the cluster does not support hint drops without --force=data-loss yet";
-        return Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
+}
+
+/// Pause hint delivery. Delivery resumes when you run `kvctl hints resume` or the node restarts
+#[derive(Debug, Args)]
+pub(crate) struct PauseHintsArgs {
+    /// Pause delivery of only the hints stored on this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for PauseHintsArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let filter = HintFilter { node: self.node, target: None };
+        run_action(settings, connection, HintAction::Pause, filter).await
+    }
+}
+
+/// Resume hint delivery
+#[derive(Debug, Args)]
+pub(crate) struct ResumeHintsArgs {
+    /// Resume delivery of only the hints stored on this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for ResumeHintsArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let filter = HintFilter { node: self.node, target: None };
+        run_action(settings, connection, HintAction::Resume, filter).await
+    }
+}
+
+/// Deliver pending hints now instead of waiting for the next automatic delivery
+#[derive(Debug, Args)]
+pub(crate) struct ReplayHintsArgs {
+    /// Deliver only the hints stored on this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for ReplayHintsArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let filter = HintFilter { node: self.node, target: None };
+        run_action(settings, connection, HintAction::Replay, filter).await
+    }
+}
+
+/// Discard the hints destined for a node. Requires --yes
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A hint can be the only copy of an acknowledged write, so each hint is first written to the replicas
+of its key. If fewer than W of them store it, the hint is kept and the command exits with code 12.
+
+Examples:
+  kvctl hints drop --for n2 --yes")]
+pub(crate) struct DropHintsArgs {
+    /// Discard only hints stored on this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Discard the hints destined for this node
+    #[arg(long = "for", value_name = "NODE")]
+    target: String,
+    /// Succeed if the node is not a member
+    #[arg(long)]
+    if_exists: bool,
+    /// Discard the hints even if the named safety check fails
+    #[arg(long, value_enum, value_name = "CHECK")]
+    force: Option<HintCheck>,
+}
+
+/// A safety check of `hints drop` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum HintCheck {
+    /// Discard hints without writing them to the replicas, which can lose acknowledged writes
+    DataLoss,
+}
+
+impl Run for DropHintsArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    /// Drops the hints that match the filter, waits for the outcome, and prints the remaining hints.
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let Self { node, target, if_exists, force } = self;
+        let filter = HintFilter { node, target: Some(target) };
+        let allow_data_loss = force == Some(HintCheck::DataLoss);
+        if !settings.yes {
+            let effect = if allow_data_loss {
+                "the writes that no replica has stored will be lost"
+            } else {
+                "the target node will miss these writes until anti-entropy repairs them"
+            };
+            connection.fetch_metadata().await?;
+            let target = format_target(settings);
+            let message = format!("dropping hints requires confirmation{target}: {effect}");
+            return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", message)
+                .state("nothing was sent")
+                .advice(advice::format_rerun_command(&confirmation_flag(settings))));
+        }
+        if !allow_data_loss && connection.fetch_metadata().await?.protocol_level < SAFE_DROP_LEVEL {
+            let what = "the cluster does not support hint drops without --force=data-loss yet";
+            return Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
             .why(format!("they require protocol level {SAFE_DROP_LEVEL} on every node"))
             .state("nothing was changed")
             .advice(
                 "upgrade the nodes that are below that level, or raise their --protocol-level-max\n\
                  kvctl nodes list -o wide",
             ));
-    }
-
-    let request = HintsRequest { allow_data_loss, ..filter.into_request(HintAction::Drop) };
-    let started = match send(connection, &request).await {
-        Err(failure) if if_exists && failure.code() == "NODE_UNKNOWN" => {
-            print_note(settings, &format!("no hints were dropped: {failure}"));
-            return print_hints(settings, &HintsReply::default()).map(|()| Exit::Ok);
         }
-        started => started?,
-    };
-    let reply = wait_for_drop(settings, connection, &request, &started).await?;
-    print_hints(settings, &reply)?;
 
-    if let Some(failure) = check_drop_outcome(&started, &reply) {
-        return Err(failure);
+        let request = HintsRequest { allow_data_loss, ..filter.into_request(HintAction::Drop) };
+        let started = match send(connection, &request).await {
+            Err(failure) if if_exists && failure.code() == "NODE_UNKNOWN" => {
+                print_note(settings, &format!("no hints were dropped: {failure}"));
+                return print_hints(settings, &HintsReply::default()).map(|()| Exit::Ok);
+            }
+            started => started?,
+        };
+        let reply = wait_for_drop(settings, connection, &request, &started).await?;
+        print_hints(settings, &reply)?;
+
+        if let Some(failure) = check_drop_outcome(&started, &reply) {
+            return Err(failure);
+        }
+        // The target is usually down, and it holds no hints for itself.
+        let mut holders = started.nodes.iter().chain(&reply.nodes);
+        let is_partial = holders.any(|node| !node.error.is_empty() && node.node != request.target);
+        Ok(if is_partial { Exit::Partial } else { Exit::Ok })
     }
-    // The target is usually down, and it holds no hints for itself.
-    let mut holders = started.nodes.iter().chain(&reply.nodes);
-    let is_partial = holders.any(|node| !node.error.is_empty() && node.node != request.target);
-    Ok(if is_partial { Exit::Partial } else { Exit::Ok })
 }
 
 /// Polls until no node is dropping hints, or until an explicit `--timeout` expires.
@@ -157,7 +266,7 @@ fn check_drop_outcome(started: &HintsReply, reply: &HintsReply) -> Option<Failur
 
 /// Applies `action` to the hints that match the filter, then prints the hints that are still
 /// pending.
-pub(crate) async fn run(
+async fn run_action(
     settings: &Settings,
     connection: &Connection,
     action: HintAction,
@@ -195,7 +304,7 @@ fn print_hints(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {
     }
     let answer = CommandResult {
         names: data.iter().map(|hint| hint.node.clone()).collect(),
-        envelope: &Envelope::without_cluster("kvctl.hints/v1", data),
+        envelope: &Envelope::without_cluster(SCHEMA.name, data),
         heading: String::new(),
         table,
     };

@@ -1,11 +1,21 @@
 //! `repair start|status`: starts anti-entropy repair or shows its status.
 
-use super::jobs::{JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
+use super::jobs::{self, JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
+use crate::command::{CHANGE, Properties, READ, Run};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::Schema;
 use crate::output::table::{Cell, Table, Tone};
+use clap::Args;
 use proto::natural;
 use proto::v1::{PairView, RepairReply, RepairRequest, RepairView};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+const START_SCHEMA: Schema = Schema::enveloped::<Vec<RepairJson>>("kvctl.repair.start/v1");
+const STATUS_SCHEMA: Schema = Schema::enveloped::<Vec<RepairJson>>("kvctl.repair.status/v1");
 
 /// The JSON output for the status of one node's anti-entropy repair with each of its peers.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -29,14 +39,50 @@ struct PairJson {
     error: Option<String>,
 }
 
+/// Start an anti-entropy repair round in the background
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl repair start\n  kvctl repair start --node n2")]
+pub(crate) struct RepairStartArgs {
+    /// Start the repair round only on this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for RepairStartArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[START_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<RepairView>(settings, connection, JobAction::Start, self.node).await
+    }
+}
+
+/// Show when each pair of nodes was last in sync. Exits with code 11 if a repair round failed
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl repair status\n  kvctl repair status -o json")]
+pub(crate) struct RepairStatusArgs {
+    /// Show repair status only for this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for RepairStatusArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[STATUS_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<RepairView>(settings, connection, JobAction::Status, self.node).await
+    }
+}
+
 impl JobStatus for RepairView {
     type Json = RepairJson;
     type Request = RepairRequest;
 
     fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
-            JobAction::Start => ("kvctl.repair.start/v1", "starting repair"),
-            JobAction::Status => ("kvctl.repair.status/v1", "fetching repair status"),
+            JobAction::Start => (START_SCHEMA.name, "starting repair"),
+            JobAction::Status => (STATUS_SCHEMA.name, "fetching repair status"),
         }
     }
 

@@ -1,11 +1,21 @@
 //! `scrub start|status`: verifies the checksum of every record.
 
-use super::jobs::{JobAction, JobStatus, format_optional_time, none_if_empty};
+use super::jobs::{self, JobAction, JobStatus, format_optional_time, none_if_empty};
+use crate::command::{CHANGE, Properties, READ, Run};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::Schema;
 use crate::output::table::{Cell, Table, Tone};
+use clap::Args;
 use proto::format::size;
 use proto::v1::{ScrubReply, ScrubRequest, ScrubView};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+const START_SCHEMA: Schema = Schema::enveloped::<Vec<ScrubJson>>("kvctl.scrub.start/v1");
+const STATUS_SCHEMA: Schema = Schema::enveloped::<Vec<ScrubJson>>("kvctl.scrub.status/v1");
 
 /// The JSON output for one node's scrub status.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -24,14 +34,50 @@ pub(crate) struct ScrubJson {
     error: Option<String>,
 }
 
+/// Start a background scrub, which verifies every stored record, database page and index
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl scrub start\n  kvctl scrub start --node n2")]
+pub(crate) struct ScrubStartArgs {
+    /// Scrub only this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for ScrubStartArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[START_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<ScrubView>(settings, connection, JobAction::Start, self.node).await
+    }
+}
+
+/// Show scrub progress. Exits with code 11 if damage remains or a scrub has failed
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl scrub status\n  kvctl scrub status -o json")]
+pub(crate) struct ScrubStatusArgs {
+    /// Show scrub progress only for this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Run for ScrubStatusArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[STATUS_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        jobs::run::<ScrubView>(settings, connection, JobAction::Status, self.node).await
+    }
+}
+
 impl JobStatus for ScrubView {
     type Json = ScrubJson;
     type Request = ScrubRequest;
 
     fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
-            JobAction::Start => ("kvctl.scrub.start/v1", "starting scrubs"),
-            JobAction::Status => ("kvctl.scrub.status/v1", "fetching scrub status"),
+            JobAction::Start => (START_SCHEMA.name, "starting scrubs"),
+            JobAction::Status => (STATUS_SCHEMA.name, "fetching scrub status"),
         }
     }
 

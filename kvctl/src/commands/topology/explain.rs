@@ -1,21 +1,25 @@
 //! `quorum explain`: describes the guarantees provided by a keyspace's replication factor (N), read
 //! and write quorums (R and W) and quorum mode.
 
-use crate::args::QuorumFlags;
+use crate::args::{QuorumFlags, QuorumOverrides};
+use crate::command::{Properties, READ_KEYSPACE, Run};
 use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, Names};
+use crate::output::{CommandResult, Envelope, Names, Schema};
+use clap::Args;
 use proto::v1::{Mode, QuorumMeaning, Scope};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+const SCHEMA: Schema = Schema::enveloped::<QuorumExplanation>("kvctl.quorum.explain/v1");
+
 /// The JSON output of `quorum explain`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct QuorumExplanation {
+struct QuorumExplanation {
     keyspace: String,
     sentences: Vec<Sentence>,
     meaning: QuorumGuarantees,
@@ -28,34 +32,47 @@ struct Sentence {
     text: String,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    flags: QuorumFlags,
-) -> Result<Exit, Failure> {
-    let keyspace = &settings.keyspace;
-    let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
-    let meaning = reply.then.or(reply.now).unwrap_or_default();
-    let mut sentences = build_explanation(&meaning, reply.partitions);
-    let mut keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
-    if keyspaces.any(|it| it.name == *keyspace && it.scope() == Scope::Regional) {
-        let text = "all of the above applies to each region separately; a get in another region may miss the last put, unless the get or the put uses --consistency each";
-        sentences.push(Sentence { about: "regions", text: text.into() });
+/// Explain a keyspace's current or proposed quorum settings in plain language
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl quorum explain -k billing\n  kvctl quorum explain --r 1 --w 1"
+)]
+pub(crate) struct ExplainQuorumArgs {
+    #[command(flatten)]
+    what: QuorumOverrides,
+}
+
+impl Run for ExplainQuorumArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let QuorumOverrides { n, r, w, mode } = self.what;
+        let flags = QuorumFlags { n, r, w, mode };
+        let keyspace = &settings.keyspace;
+        let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
+        let meaning = reply.then.or(reply.now).unwrap_or_default();
+        let mut sentences = build_explanation(&meaning, reply.partitions);
+        let mut keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
+        if keyspaces.any(|it| it.name == *keyspace && it.scope() == Scope::Regional) {
+            let text = "all of the above applies to each region separately; a get in another region may miss the last put, unless the get or the put uses --consistency each";
+            sentences.push(Sentence { about: "regions", text: text.into() });
+        }
+        let mut table = Table::new(&["ABOUT", "MEANING"]);
+        for Sentence { about, text } in &sentences {
+            table.add_row(vec![(*about).into(), text.as_str().into()]);
+        }
+        let meaning = QuorumGuarantees::from_proto(&meaning, reply.partitions);
+        let data = QuorumExplanation { keyspace: keyspace.clone(), sentences, meaning };
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(SCHEMA.name, &view, data),
+            heading: String::new(),
+            table,
+            names: Names::one(keyspace.clone()),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
     }
-    let mut table = Table::new(&["ABOUT", "MEANING"]);
-    for Sentence { about, text } in &sentences {
-        table.add_row(vec![(*about).into(), text.as_str().into()]);
-    }
-    let meaning = QuorumGuarantees::from_proto(&meaning, reply.partitions);
-    let data = QuorumExplanation { keyspace: keyspace.clone(), sentences, meaning };
-    let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.quorum.explain/v1", &view, data),
-        heading: String::new(),
-        table,
-        names: Names::one(keyspace.clone()),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
 }
 
 fn build_explanation(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {

@@ -1,7 +1,8 @@
 //! `cluster init`: creates a cluster from blank (uninitialized) nodes.
 
 use super::existing;
-use crate::args::{InitArgs, KeyspaceOptions};
+use crate::args::{KeyspaceOptions, parse_member};
+use crate::command::{CHANGE, Properties, Run};
 use crate::commands::cluster::node_json::Node;
 use crate::commands::cluster::nodes::build_node_table;
 use crate::commands::cluster::ring::fetch_layout;
@@ -12,8 +13,9 @@ use crate::connection::{Connection, RetryPolicy, normalize_view};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
-use crate::output::{CommandResult, Envelope, Names, print_note};
+use crate::output::{CommandResult, Envelope, Names, Schema, print_note};
 use crate::poller::Poller;
+use clap::Args;
 use futures_util::future::try_join_all;
 use proto::build::PROTOCOL_LEVEL_MIN;
 use proto::profile::with_port;
@@ -22,6 +24,9 @@ use proto::v1::{
 };
 use std::time::Duration;
 
+const SCHEMA: Schema =
+    Schema::enveloped::<Vec<crate::commands::cluster::node_json::Node>>("kvctl.cluster.init/v1");
+
 /// Default timeout for `cluster init`. It exceeds the usual request timeout because the node waits
 /// for all members to connect before responding.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,49 +34,90 @@ const INIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time that `--if-not-exists` waits for a cluster that another command is creating.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
-    let request = build_init_request(&args)?;
-    confirm(settings, build_confirmation_prompt(&args, &request)).await?;
-    let timeout = if settings.has_explicit_timeout { settings.timeout } else { INIT_TIMEOUT };
-    let mut settings = Settings { timeout, ..settings.clone() };
-    if !settings.has_endpoint_flag {
-        // The first node that responds creates the cluster. All of them must be reachable anyway.
-        settings.endpoints = request.members.iter().map(|m| m.address.clone()).collect();
-    }
-    let connection = Connection::without_seed_cache(&settings);
-    let created = connection.call("cluster init", RetryPolicy::Once, |_| request.clone()).await;
-    let mut view = match created {
-        Err(failure) if args.if_not_exists && failure.code() == "CLUSTER_EXISTS" => {
-            check_existing_cluster(&settings, &request).await?
+/// Create a cluster from blank (uninitialized) nodes
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Every node must be running, blank (not yet in a cluster), and reachable at its address from every
+other node. Prompts for confirmation unless --yes is given.
+
+Examples:
+  kvctl cluster init --name prod n1=10.0.1.1:7400 n2=10.0.1.2:7400 n3=10.0.1.3:7400 --zone a,b,c
+  kvctl cluster init --name try n1=127.0.0.1:7400 --yes")]
+pub(crate) struct InitArgs {
+    /// Name of the cluster
+    #[arg(long, value_name = "NAME")]
+    pub name: String,
+    /// Names and addresses of the initial members
+    #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
+    pub members: Vec<(String, String)>,
+    /// Comma-separated regions, one per member in the order listed. A single region applies to all
+    /// members
+    #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
+    pub region: Vec<String>,
+    /// Comma-separated zones, one per member in the order listed. A single zone applies to all
+    /// members
+    #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
+    pub zone: Vec<String>,
+    /// Comma-separated weights, one per member in the order listed. A single weight applies to all
+    /// members
+    #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
+    pub weight: Vec<u32>,
+    /// Succeed if the cluster already exists with these members and settings
+    #[arg(long)]
+    pub if_not_exists: bool,
+    #[command(flatten)]
+    pub policy: KeyspaceOptions,
+}
+
+impl Run for InitArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, _connection: &Connection) -> Result<Exit, Failure> {
+        let request = build_init_request(&self)?;
+        confirm(settings, build_confirmation_prompt(&self, &request)).await?;
+        let timeout = if settings.has_explicit_timeout { settings.timeout } else { INIT_TIMEOUT };
+        let mut settings = Settings { timeout, ..settings.clone() };
+        if !settings.has_endpoint_flag {
+            // The first node that responds creates the cluster. All of them must be reachable anyway.
+            settings.endpoints = request.members.iter().map(|m| m.address.clone()).collect();
         }
-        Err(failure) if failure.is_outcome_unknown() => {
-            return Err(failure
-                .state("the cluster may have been created (outcome: unknown)")
-                .advice("repeat the command with --if-not-exists"));
-        }
-        created => created?,
-    };
-    // Blank nodes are exempt from the client's level check.
-    if view.protocol_level < PROTOCOL_LEVEL_MIN {
-        let message = format!("cluster {} was created, but is too old for this client", view.name);
-        return Err(Failure::new(Exit::Partial, "UPGRADE_REQUIRED", message)
+        let connection = Connection::without_seed_cache(&settings);
+        let created = connection.call("cluster init", RetryPolicy::Once, |_| request.clone()).await;
+        let mut view = match created {
+            Err(failure) if self.if_not_exists && failure.code() == "CLUSTER_EXISTS" => {
+                check_existing_cluster(&settings, &request).await?
+            }
+            Err(failure) if failure.is_outcome_unknown() => {
+                return Err(failure
+                    .state("the cluster may have been created (outcome: unknown)")
+                    .advice("repeat the command with --if-not-exists"));
+            }
+            created => created?,
+        };
+        // Blank nodes are exempt from the client's level check.
+        if view.protocol_level < PROTOCOL_LEVEL_MIN {
+            let message =
+                format!("cluster {} was created, but is too old for this client", view.name);
+            return Err(Failure::new(Exit::Partial, "UPGRADE_REQUIRED", message)
             .why(format!(
                 "it is below protocol level {PROTOCOL_LEVEL_MIN} (kvd 0.11.0), so its nodes may have ignored \
                  options"
             ))
             .advice("upgrade the nodes, and create the cluster again on empty data directories"));
+        }
+        normalize_view(&mut view);
+        let nodes: Vec<Node> =
+            view.nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(SCHEMA.name, &view, nodes),
+            heading: format_cluster_header(&view),
+            table: build_node_table(&settings, view.observed_at_ms, &view.nodes),
+            names: Names::one(view.name.clone()),
+        };
+        answer.print(&settings)?;
+        Ok(Exit::Ok)
     }
-    normalize_view(&mut view);
-    let nodes: Vec<Node> =
-        view.nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
-    let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.cluster.init/v1", &view, nodes),
-        heading: format_cluster_header(&view),
-        table: build_node_table(&settings, view.observed_at_ms, &view.nodes),
-        names: Names::one(view.name.clone()),
-    };
-    answer.print(&settings)?;
-    Ok(Exit::Ok)
 }
 
 /// Returns the view of the existing cluster if it has the requested name, members and keyspace settings.
@@ -250,7 +296,7 @@ fn build_confirmation_prompt(args: &InitArgs, request: &InitClusterRequest) -> C
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, ClusterCommand, Command};
+    use crate::commands::{Cli, ClusterCommand, Command};
     use clap::Parser;
 
     fn parse_request(line: &str) -> Result<InitClusterRequest, Failure> {

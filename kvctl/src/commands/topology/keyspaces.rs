@@ -1,9 +1,12 @@
 //! `keyspaces list|show|create|set|truncate|delete`: manages keyspaces.
 
+use super::existing;
+use super::propose::{self, CHANGE_SCHEMAS};
 use super::unchanged::Unchanged;
-use super::{existing, propose};
 use crate::args::format::Format;
-use crate::args::{ApplyOptions, KeyspaceOptions, ProposeOptions, ValueOptions};
+use crate::args::tunables::Tunables;
+use crate::args::{ApplyOptions, CompressionArg, KeyspaceOptions, ProposeOptions, parse_ttl};
+use crate::command::{CHANGE, Properties, READ, Run};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
@@ -13,10 +16,11 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{
     DEFAULT_N, KeyspaceJson, compression_from_arg, compression_name, conflicts_name,
-    max_value_bytes, mode_name,
+    keyspace_from_options, max_value_bytes, mode_name,
 };
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, Names, print_note};
+use crate::output::{CommandResult, Envelope, Names, Schema, print_note};
+use clap::{ArgGroup, Args};
 use proto::duration;
 use proto::format::{last_backup, limits, rate, size};
 use proto::v1::change::Change as ChangeKind;
@@ -27,50 +31,116 @@ use proto::v1::{
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_overview().await?;
-    let usage = fetch_usage(settings, connection).await;
-    let to_json = |view| KeyspaceJson::from_view(view, usage.get(keyspace_name(view)));
-    let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(to_json).collect();
-    let answer = CommandResult {
-        names: data.iter().map(|keyspace| keyspace.name.clone()).collect(),
-        envelope: &Envelope::from_view("kvctl.keyspaces.list/v1", &view, data),
-        heading: String::new(),
-        table: build_keyspace_table(&view.keyspaces, &usage, view.observed_at_ms),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<KeyspaceJson>>("kvctl.keyspaces.list/v1");
+const SHOW_SCHEMA: Schema = Schema::enveloped::<KeyspaceJson>("kvctl.keyspaces.show/v1");
+const CREATE_SCHEMA: Schema = Schema::enveloped::<KeyspaceJson>("kvctl.keyspaces.create/v1");
+
+/// List the keyspaces
+#[derive(Debug, Args)]
+#[command(
+    after_help = "With -o wide, the list includes live keys, bytes and request rates. Estimates start with ~.\n\nExamples:\n  kvctl keyspaces list\n  kvctl keyspaces list -o wide\n  kvctl keyspaces list -o name"
+)]
+pub(crate) struct ListKeyspacesArgs;
+
+impl Run for ListKeyspacesArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let view = connection.fetch_overview().await?;
+        let usage = fetch_usage(settings, connection).await;
+        let to_json = |view| KeyspaceJson::from_view(view, usage.get(keyspace_name(view)));
+        let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(to_json).collect();
+        let answer = CommandResult {
+            names: data.iter().map(|keyspace| keyspace.name.clone()).collect(),
+            envelope: &Envelope::from_view(LIST_SCHEMA.name, &view, data),
+            heading: String::new(),
+            table: build_keyspace_table(&view.keyspaces, &usage, view.observed_at_ms),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
 }
 
-pub(crate) async fn show(
-    settings: &Settings,
-    connection: &Connection,
-    name: &str,
-) -> Result<Exit, Failure> {
-    let view = connection.fetch_overview().await?;
-    let named = |found: &&KeyspaceView| keyspace_name(found) == name;
-    let Some(found) = view.keyspaces.iter().find(named) else {
-        let known: Vec<&str> = view.keyspaces.iter().map(keyspace_name).collect();
-        let message = format!("keyspace {name} does not exist");
-        return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message).why(format!(
-            "cluster {} has these keyspaces: {}",
-            view.name,
-            known.join(", ")
-        )));
-    };
-    let usage = fetch_usage(settings, connection).await;
-    let answer = CommandResult {
-        envelope: &Envelope::from_view(
-            "kvctl.keyspaces.show/v1",
-            &view,
-            KeyspaceJson::from_view(found, usage.get(name)),
-        ),
-        heading: String::new(),
-        table: build_keyspace_table(std::slice::from_ref(found), &usage, view.observed_at_ms),
-        names: Names::one(name.to_owned()),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+/// Show a keyspace's settings
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl keyspaces show default")]
+pub(crate) struct ShowKeyspaceArgs {
+    /// Name of the keyspace
+    #[arg(value_name = "NAME")]
+    name: String,
+}
+
+impl Run for ShowKeyspaceArgs {
+    const PROPERTIES: Properties = READ;
+    const SCHEMAS: &[Schema] = &[SHOW_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let name = self.name.as_str();
+        let view = connection.fetch_overview().await?;
+        let named = |found: &&KeyspaceView| keyspace_name(found) == name;
+        let Some(found) = view.keyspaces.iter().find(named) else {
+            let known: Vec<&str> = view.keyspaces.iter().map(keyspace_name).collect();
+            let message = format!("keyspace {name} does not exist");
+            return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message).why(format!(
+                "cluster {} has these keyspaces: {}",
+                view.name,
+                known.join(", ")
+            )));
+        };
+        let usage = fetch_usage(settings, connection).await;
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(
+                SHOW_SCHEMA.name,
+                &view,
+                KeyspaceJson::from_view(found, usage.get(name)),
+            ),
+            heading: String::new(),
+            table: build_keyspace_table(std::slice::from_ref(found), &usage, view.observed_at_ms),
+            names: Names::one(name.to_owned()),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
+    }
+}
+
+/// Create a keyspace
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl keyspaces create billing --n 3 --r 2 --w 3 --mode strict\n  kvctl keyspaces create logs --compression zstd\n  kvctl keyspaces create sessions --conflicts newest\n  kvctl keyspaces create events --group-by /\n  kvctl keyspaces create locks --mode linearizable"
+)]
+pub(crate) struct CreateKeyspaceArgs {
+    /// Name of the keyspace
+    #[arg(value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    policy: KeyspaceOptions,
+    /// Maximum value size in bytes [default: 8 MiB]
+    #[arg(long, value_name = "BYTES")]
+    value_bytes_max: Option<u32>,
+    #[command(flatten)]
+    tunables: Tunables,
+    /// Succeed if the keyspace already exists with the same settings
+    #[arg(long)]
+    if_not_exists: bool,
+}
+
+impl Run for CreateKeyspaceArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[CREATE_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let keyspace = self.tunables.apply_to(Keyspace {
+            value_bytes_max: self.value_bytes_max.unwrap_or(0),
+            ..keyspace_from_options(&self.name, &self.policy, DEFAULT_N)
+        });
+        let keyspace = fit_default_n(connection, &self.policy, keyspace).await?;
+        if self.if_not_exists {
+            create_unless_present(settings, connection, keyspace).await
+        } else {
+            create(settings, connection, keyspace).await
+        }
+    }
 }
 
 /// Lowers N to the size of a small cluster, unless the user has chosen N or a quorum. The cluster
@@ -128,7 +198,7 @@ pub(crate) async fn create_unless_present(
 fn print_created(settings: &Settings, created: &Keyspace) -> Result<Exit, Failure> {
     let answer = CommandResult {
         envelope: &Envelope::without_cluster(
-            "kvctl.keyspaces.create/v1",
+            CREATE_SCHEMA.name,
             KeyspaceJson::from_settings(created),
         ),
         heading: String::new(),
@@ -148,52 +218,124 @@ pub(crate) async fn create_keyspace(
     connection.call(&action, RetryPolicy::Once, request).await
 }
 
-pub(crate) async fn set(
-    settings: &Settings,
-    connection: &Connection,
+/// Change a keyspace's default TTL, compression or limits
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Existing values are not affected.\n\nExamples:\n  kvctl keyspaces set default --ttl 7d --dry-run\n  kvctl keyspaces set default --compression zstd --yes\n  kvctl keyspaces set default --rate-max 50000 --size-max 10GiB --dry-run"
+)]
+pub(crate) struct SetKeyspaceArgs {
+    /// Name of the keyspace
+    #[arg(value_name = "NAME")]
     name: String,
+    #[command(flatten)]
     values: ValueOptions,
+    #[command(flatten)]
     propose: ProposeOptions,
-) -> Result<Exit, Failure> {
-    let change = ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
-        ttl_ms: values.ttl,
-        compression: values.compression.map(|codec| compression_from_arg(codec).into()),
-        value_bytes_max: values.value_bytes_max,
-        ..values.tunables.to_change(name)
-    });
-    propose::propose(settings, connection, vec![change], propose).await
 }
 
-pub(crate) async fn truncate(
-    settings: &Settings,
-    connection: &Connection,
+/// The settings that `keyspaces set` changes.
+#[derive(Clone, Debug, Args)]
+#[command(group = require_one_setting())]
+pub(crate) struct ValueOptions {
+    /// Default time to live for new values, such as 30m or 7d. With 0, values get the maximum TTL if
+    /// there is one, and otherwise do not expire
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub ttl: Option<u64>,
+    /// Compression algorithm for new values
+    #[arg(long, value_enum, value_name = "CODEC")]
+    pub compression: Option<CompressionArg>,
+    /// Maximum size of new values, in bytes
+    #[arg(long, value_name = "BYTES")]
+    pub value_bytes_max: Option<u32>,
+    #[command(flatten)]
+    pub tunables: Tunables,
+}
+
+/// Requires at least one of the [`ValueOptions`]. clap cannot derive a group with flattened members.
+fn require_one_setting() -> ArgGroup {
+    let group = ArgGroup::new("settings").required(true).multiple(true);
+    group.args(["ttl", "compression", "value_bytes_max"]).args(Tunables::arg_ids())
+}
+
+impl Run for SetKeyspaceArgs {
+    const PROPERTIES: Properties = CHANGE.waiting();
+    const SCHEMAS: &[Schema] = CHANGE_SCHEMAS;
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let Self { name, values, propose } = self;
+        let change = ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+            ttl_ms: values.ttl,
+            compression: values.compression.map(|codec| compression_from_arg(codec).into()),
+            value_bytes_max: values.value_bytes_max,
+            ..values.tunables.to_change(name)
+        });
+        propose::propose(settings, connection, vec![change], propose).await
+    }
+}
+
+/// Delete all data in a keyspace but keep its settings
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl keyspaces truncate logs --dry-run\n  kvctl keyspaces truncate logs --yes --force=data-loss"
+)]
+pub(crate) struct TruncateKeyspaceArgs {
+    /// Name of the keyspace
+    #[arg(value_name = "NAME")]
     name: String,
+    /// Succeed if the keyspace does not exist
+    #[arg(long)]
     if_exists: bool,
+    #[command(flatten)]
     apply: ApplyOptions,
-) -> Result<Exit, Failure> {
-    if if_exists && !exists(connection, &name).await? {
-        let reason = &format!("keyspace {name} does not exist");
-        let unchanged = Unchanged { settings, connection, reason, is_own_change: &|_| false };
-        return unchanged.finish(&apply).await;
-    }
-    let changes = vec![ChangeKind::TruncateKeyspace(name)];
-    propose::plan_and_apply(settings, connection, changes, None, apply, None).await
 }
 
-pub(crate) async fn delete(
-    settings: &Settings,
-    connection: &Connection,
-    name: String,
-    if_exists: bool,
-    propose: ProposeOptions,
-) -> Result<Exit, Failure> {
-    if if_exists && !exists(connection, &name).await? {
-        let drops_keyspace = |line: &str| line.starts_with(&format!("- keyspace {name} "));
-        let reason = &format!("keyspace {name} does not exist");
-        let unchanged = Unchanged { settings, connection, reason, is_own_change: &drops_keyspace };
-        return unchanged.finish_proposal(propose).await;
+impl Run for TruncateKeyspaceArgs {
+    const PROPERTIES: Properties = CHANGE.waiting();
+    const SCHEMAS: &[Schema] = CHANGE_SCHEMAS;
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let Self { name, if_exists, apply } = self;
+        if if_exists && !exists(connection, &name).await? {
+            let reason = &format!("keyspace {name} does not exist");
+            let unchanged = Unchanged { settings, connection, reason, is_own_change: &|_| false };
+            return unchanged.finish(&apply).await;
+        }
+        let changes = vec![ChangeKind::TruncateKeyspace(name)];
+        propose::plan_and_apply(settings, connection, changes, None, apply, None).await
     }
-    propose::propose(settings, connection, vec![ChangeKind::DropKeyspace(name)], propose).await
+}
+
+/// Delete a keyspace and all its data
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl keyspaces delete logs --dry-run\n  kvctl keyspaces delete logs --yes --force=data-loss"
+)]
+pub(crate) struct DeleteKeyspaceArgs {
+    /// Name of the keyspace
+    #[arg(value_name = "NAME")]
+    name: String,
+    /// Succeed if the keyspace does not exist
+    #[arg(long)]
+    if_exists: bool,
+    #[command(flatten)]
+    propose: ProposeOptions,
+}
+
+impl Run for DeleteKeyspaceArgs {
+    const PROPERTIES: Properties = CHANGE.waiting();
+    const SCHEMAS: &[Schema] = CHANGE_SCHEMAS;
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let Self { name, if_exists, propose } = self;
+        if if_exists && !exists(connection, &name).await? {
+            let drops_keyspace = |line: &str| line.starts_with(&format!("- keyspace {name} "));
+            let reason = &format!("keyspace {name} does not exist");
+            let unchanged =
+                Unchanged { settings, connection, reason, is_own_change: &drops_keyspace };
+            return unchanged.finish_proposal(propose).await;
+        }
+        propose::propose(settings, connection, vec![ChangeKind::DropKeyspace(name)], propose).await
+    }
 }
 
 async fn exists(connection: &Connection, name: &str) -> Result<bool, Failure> {

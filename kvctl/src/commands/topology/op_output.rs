@@ -5,7 +5,7 @@ use crate::commands::cluster::op_view::{self, OpJson};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope, Names};
+use crate::output::{self, CommandResult, Envelope, Names, Schema};
 use crate::time::now_ms;
 use proto::duration;
 use proto::format::{size, size_progress};
@@ -13,7 +13,7 @@ use proto::op::{has_failed, is_over, stuck_count};
 use proto::v1::{ClusterView, Op, OpState};
 use std::time::Duration;
 
-const SCHEMA: &str = "kvctl.ops.show/v1";
+pub(super) const SCHEMA: Schema = Schema::enveloped::<OpJson>("kvctl.ops.show/v1");
 
 /// Prints the details of an admin operation in the selected output format.
 pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
@@ -29,7 +29,7 @@ pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Resu
     }
     let (table, note) = op_view::build_transfer_table(settings, op);
     let answer = CommandResult {
-        envelope: &Envelope::from_view(SCHEMA, view, OpJson::from_proto(op)),
+        envelope: &Envelope::from_view(SCHEMA.name, view, OpJson::from_proto(op)),
         heading,
         table,
         names: Names::one(op.id.clone()),

@@ -25,7 +25,7 @@ const ZONES_SHOWN: usize = 24;
 /// Wraps a plan in the standard JSON envelope.
 pub(crate) fn wrap_in_envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
     let ring = Some(plan.base.ring.clone());
-    Envelope { ring, ..Envelope::from_view(SCHEMA, view, plan) }
+    Envelope { ring, ..Envelope::from_view(SCHEMA.name, view, plan) }
 }
 
 /// Prints a cluster change plan in the selected output format.

@@ -12,7 +12,7 @@ use crate::confirm::{ConfirmationPrompt, confirm, require_confirmable};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::print_note;
+use crate::output::{Schema, print_note};
 use crate::plan_file::{Plan, SavedPlan};
 use crate::poller::Poller;
 use proto::env::filled;
@@ -21,6 +21,9 @@ use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
 use std::io::{self, Write};
+
+/// The documents of a command that changes the cluster: its plan, or the operation that applies it.
+pub(super) const CHANGE_SCHEMAS: &[Schema] = &[crate::plan_file::SCHEMA, op_output::SCHEMA];
 
 /// Maximum length, in bytes, of the requester name (`user@host`) that is recorded in the audit log.
 const BY_BYTES_MAX: usize = 64;

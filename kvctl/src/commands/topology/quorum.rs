@@ -1,19 +1,20 @@
 //! `quorum show|set|what-if`: inspects and changes a keyspace's replication factor (N), read quorum
 //! (R) and write quorum (W).
 
-use super::{explain, propose};
+use super::propose::{self, CHANGE_SCHEMAS};
 use crate::args::format::Format;
-use crate::args::{ProposeOptions, QuorumCommand, QuorumFlags, QuorumOverrides, RegionOptions};
-use crate::commands::cluster::safety;
-use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};
+use crate::args::{ProposeOptions, QuorumFlags, QuorumOverrides, RegionOptions};
+use crate::command::{CHANGE, Properties, READ_KEYSPACE, Run};
+use crate::commands::cluster::safety::{self, QuorumGuarantees, fetch_with_view};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope, Names};
+use crate::output::{self, CommandResult, Envelope, Names, Schema};
 use crate::printable::escape_control_chars;
+use clap::Args;
 use proto::format::counted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Mode, QuorumMeaning, SetKeyspace};
@@ -21,103 +22,129 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
+const SHOW_SCHEMA: Schema = Schema::enveloped::<QuorumShowOutput>("kvctl.quorum.show/v1");
+const WHAT_IF_SCHEMA: Schema = Schema::enveloped::<QuorumWhatIfOutput>("kvctl.quorum.what_if/v1");
+
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct QuorumShowOutput {
+struct QuorumShowOutput {
     keyspace: String,
     now: QuorumGuarantees,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct QuorumWhatIfOutput {
+struct QuorumWhatIfOutput {
     keyspace: String,
     now: QuorumGuarantees,
     then: QuorumGuarantees,
 }
 
-pub(crate) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    command: QuorumCommand,
-) -> Result<Exit, Failure> {
-    match command {
-        QuorumCommand::Show => run_show(settings, connection).await,
-        QuorumCommand::Explain { what: QuorumOverrides { n, r, w, mode } } => {
-            explain::run(settings, connection, QuorumFlags { n, r, w, mode }).await
-        }
-        QuorumCommand::Set { what, placement, propose } => {
-            run_set(settings, connection, (what, placement), propose).await
-        }
-        QuorumCommand::WhatIf { what } => run_what_if(settings, connection, what).await,
+/// Show the availability and consistency that a keyspace's quorum settings currently provide
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl quorum show\n  kvctl quorum show -k billing -o json")]
+pub(crate) struct ShowQuorumArgs;
+
+impl Run for ShowQuorumArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[SHOW_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let keyspace = &settings.keyspace;
+        let (view, reply) = fetch_with_view(connection, keyspace, QuorumFlags::default()).await?;
+        let now = reply.now.unwrap_or_default();
+        let data = QuorumShowOutput {
+            keyspace: keyspace.clone(),
+            now: QuorumGuarantees::from_proto(&now, reply.partitions),
+        };
+        let mut table = new_quorum_table();
+        table.add_row(build_quorum_row(keyspace, &now, reply.partitions));
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(SHOW_SCHEMA.name, &view, data),
+            heading: String::new(),
+            table,
+            names: Names::one(keyspace.clone()),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
     }
 }
 
-async fn run_show(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let keyspace = &settings.keyspace;
-    let (view, reply) = fetch_with_view(connection, keyspace, QuorumFlags::default()).await?;
-    let now = reply.now.unwrap_or_default();
-    let data = QuorumShowOutput {
-        keyspace: keyspace.clone(),
-        now: QuorumGuarantees::from_proto(&now, reply.partitions),
-    };
-    let mut table = new_quorum_table();
-    table.add_row(build_quorum_row(keyspace, &now, reply.partitions));
-    let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.quorum.show/v1", &view, data),
-        heading: String::new(),
-        table,
-        names: Names::one(keyspace.clone()),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
+/// Preview the effect of different quorum settings without changing anything
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  kvctl quorum what-if -k billing --w 2\n  kvctl quorum what-if --r 1 --w 3 -o json"
+)]
+pub(crate) struct WhatIfArgs {
+    #[command(flatten)]
+    what: QuorumFlags,
 }
 
-async fn run_what_if(
-    settings: &Settings,
-    connection: &Connection,
-    flags: QuorumFlags,
-) -> Result<Exit, Failure> {
-    let keyspace = &settings.keyspace;
-    let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
-    let partitions = reply.partitions;
-    let (now, then) = (reply.now.unwrap_or_default(), reply.then.unwrap_or_default());
-    if matches!(settings.format, Format::Table | Format::Wide | Format::Raw) {
-        let line = escape_control_chars(&format_comparison(settings, &now, &then, partitions));
-        let fits = settings.stdout.columns.is_none_or(|columns| line.width() <= columns);
-        let line = if fits { line } else { line.replace(PART_SEPARATOR, "\n  ") };
-        return output::write(format!("{line}\n").as_bytes()).map(|()| Exit::Ok);
+impl Run for WhatIfArgs {
+    const PROPERTIES: Properties = READ_KEYSPACE;
+    const SCHEMAS: &[Schema] = &[WHAT_IF_SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let flags = self.what;
+        let keyspace = &settings.keyspace;
+        let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
+        let partitions = reply.partitions;
+        let (now, then) = (reply.now.unwrap_or_default(), reply.then.unwrap_or_default());
+        if matches!(settings.format, Format::Table | Format::Wide | Format::Raw) {
+            let line = escape_control_chars(&format_comparison(settings, &now, &then, partitions));
+            let fits = settings.stdout.columns.is_none_or(|columns| line.width() <= columns);
+            let line = if fits { line } else { line.replace(PART_SEPARATOR, "\n  ") };
+            return output::write(format!("{line}\n").as_bytes()).map(|()| Exit::Ok);
+        }
+        let data = QuorumWhatIfOutput {
+            keyspace: keyspace.clone(),
+            now: QuorumGuarantees::from_proto(&now, partitions),
+            then: QuorumGuarantees::from_proto(&then, partitions),
+        };
+        let mut table = new_quorum_table();
+        table.add_row(build_quorum_row("now", &now, partitions));
+        table.add_row(build_quorum_row("then", &then, partitions));
+        let answer = CommandResult {
+            envelope: &Envelope::from_view(WHAT_IF_SCHEMA.name, &view, data),
+            heading: String::new(),
+            table,
+            names: Names::one(keyspace.clone()),
+        };
+        answer.print(settings)?;
+        Ok(Exit::Ok)
     }
-    let data = QuorumWhatIfOutput {
-        keyspace: keyspace.clone(),
-        now: QuorumGuarantees::from_proto(&now, partitions),
-        then: QuorumGuarantees::from_proto(&then, partitions),
-    };
-    let mut table = new_quorum_table();
-    table.add_row(build_quorum_row("now", &now, partitions));
-    table.add_row(build_quorum_row("then", &then, partitions));
-    let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.quorum.what_if/v1", &view, data),
-        heading: String::new(),
-        table,
-        names: Names::one(keyspace.clone()),
-    };
-    answer.print(settings)?;
-    Ok(Exit::Ok)
 }
 
-async fn run_set(
-    settings: &Settings,
-    connection: &Connection,
-    (QuorumOverrides { n, r, w, mode }, RegionOptions { regions, scope }): (
-        QuorumOverrides,
-        RegionOptions,
-    ),
+/// Change a keyspace's N, R, W, consistency mode or regions. If N changes, an omitted R or W
+/// is adjusted to keep R + W > N where that held
+#[derive(Debug, Args)]
+#[command(
+        group = clap::ArgGroup::new("settings").required(true).multiple(true).args(["n", "r", "w", "mode", "regions"]),
+        after_help = "Examples:\n  kvctl quorum set -k billing --w 2\n  kvctl quorum set -k billing --n 5 --r 3 --w 3 --dry-run"
+    )]
+pub(crate) struct SetQuorumArgs {
+    #[command(flatten)]
+    what: QuorumOverrides,
+    #[command(flatten)]
+    placement: RegionOptions,
+    #[command(flatten)]
     propose: ProposeOptions,
-) -> Result<Exit, Failure> {
-    let mode = mode.map(|mode| safety::mode_to_proto(mode).into());
-    let scope = scope.unwrap_or_default().into();
-    let name = settings.keyspace.clone();
-    let set = SetKeyspace { name, n, r, w, mode, regions, scope, ..SetKeyspace::default() };
-    propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
+}
+
+impl Run for SetQuorumArgs {
+    const PROPERTIES: Properties = Properties { uses_keyspace: true, ..CHANGE.waiting() };
+    const SCHEMAS: &[Schema] = CHANGE_SCHEMAS;
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let Self {
+            what: QuorumOverrides { n, r, w, mode },
+            placement: RegionOptions { regions, scope },
+            propose,
+        } = self;
+        let mode = mode.map(|mode| safety::mode_to_proto(mode).into());
+        let scope = scope.unwrap_or_default().into();
+        let name = settings.keyspace.clone();
+        let set = SetKeyspace { name, n, r, w, mode, regions, scope, ..SetKeyspace::default() };
+        propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
+    }
 }
 
 /// Separator between the fields of the one-line comparison of current and proposed quorum settings.

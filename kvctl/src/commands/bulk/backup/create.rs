@@ -12,6 +12,7 @@ use super::manifest::{
 use super::records::{self, DataFileWriter};
 use super::storage::{ARCHIVED, Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
+use crate::command::{Properties, Run};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::data::gaps::describe_gaps;
 use crate::commands::data::scan::{FullScan, ScanFilter};
@@ -21,11 +22,12 @@ use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
-use crate::output::print_note;
 use crate::output::progress::{Progress, ProgressTotals};
+use crate::output::{Schema, print_note};
 use crate::time::{format_rfc3339, now_ms};
 use crate::value::verify_checksum;
 use bytes::Bytes;
+use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::format::{hex, size};
@@ -35,10 +37,12 @@ use proto::v1::{
     get_outcome,
 };
 use std::collections::{BTreeSet, HashSet};
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
+
+const SCHEMA: Schema = Schema::enveloped::<Vec<super::BackupJson>>("kvctl.backup.create/v1");
 
 /// Number of keys per scan page.
 const PAGE_KEYS: u32 = 1024;
@@ -50,131 +54,159 @@ const GET_KEYS: usize = 256;
 /// in full instead of incrementally.
 const FILES_MAX: usize = 8;
 
-pub(super) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    dir: &Path,
-    is_full: bool,
-) -> Result<Exit, Failure> {
-    let catalog = super::open_catalog(settings, dir)?;
-    let view = connection.fetch_overview().await?;
-    let (local_ms, cluster_ms) = (now_ms(), view.observed_at_ms);
-    warn_about_clock_skew(settings, local_ms, cluster_ms);
-    let keyspaces = select_keyspaces(settings, &view)?;
-    let layout = fetch_layout(connection).await?;
-    let sources = sources::plan(settings, connection, &view, &layout, keyspaces).await?;
-    let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));
-    let begin = run_blocking(move || {
-        let writer = catalog.storage.open_writer()?;
-        let history = catalog.read_history()?;
-        let previous = if is_full { None } else { catalog.find_newest(&history, &cluster_id)? };
-        let now_ms = now_ms();
-        let date = history.date_new_backup(now_ms, cluster_ms + now_ms.saturating_sub(local_ms));
-        let new = writer.begin_backup(date.made_at_ms)?;
-        Ok((writer, previous, new, date))
-    });
-    // The writer holds the directory's lock until the backup is finished.
-    let (_writer, previous, new, date) = begin.await.map_err(mark_not_created)?;
-    let mut manifest = Manifest::new(view.name.clone(), hex(&view.id), new.made_at_ms());
-    warn_about_future(settings, &date.misdated);
-    manifest.misdated_backups = date.misdated;
-    let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
-    let (mut progress, mut tally) =
-        (Progress::new(settings, "backup", None), ProgressTotals::default());
-    let mut generations = Generations::default();
-    let mut failures = Vec::new();
-    let mut missing = BTreeSet::new();
-    for Source { keyspace, partitions, locality, local_region, gaps } in sources {
-        let policy = KeyspaceSettings::from_keyspace(&keyspace);
-        connection.set_locality(locality);
-        let generation =
-            generations.fetch(connection, &policy.name).await.map_err(mark_not_created)?;
-        let copy = KeyspaceCopier {
-            settings: &Settings { keyspace: policy.name.clone(), ..settings.clone() },
-            connection,
-            pages: &pages,
-            throttle: &throttle,
-            new: &new,
-            before: previous
-                .as_ref()
-                .and_then(|previous| find_previous_keyspace_backup(previous, &policy)),
-            group_separator: policy.group_by.bytes().next(),
-            is_complete: AtomicBool::new(true),
-        };
-        let mut partitions = tokio::select! {
-            partitions = copy.copy_partitions(partitions, &mut progress, &mut tally) => partitions,
-            never = throttle.run_control_loop(connection) => never,
-        };
-        let mut problem = (!gaps.is_empty()).then(|| describe_gaps(&gaps));
-        match generations.fetch(connection, &policy.name).await {
-            Ok(current) if current == generation => {}
-            Ok(_) => {
-                partitions = Ok(Vec::new());
-                problem = Some("it was truncated or deleted during the backup".to_owned());
-            }
-            Err(failure) => partitions = partitions.and(Err(failure)),
-        }
-        if partitions.is_err() {
-            progress.finish();
-        }
-        let is_covered = copy.is_complete.into_inner() && problem.is_none();
-        let coverage = if is_covered {
-            local_region.map_or(Coverage::Complete, Coverage::Local)
-        } else {
-            Coverage::Incomplete
-        };
-        failures.extend(problem.map(|why| incomplete_keyspace_error(&policy.name, why)));
-        missing.extend(gaps);
-        let partitions = partitions.map_err(mark_not_created)?;
-        let mapped =
-            layout.redis_databases.iter().filter(|database| database.keyspace == policy.name);
-        let redis_databases = mapped.map(RedisMapping::from_wire).collect();
-        manifest.keyspaces.push(KeyspaceBackup {
-            policy,
-            complete: Some(coverage == Coverage::Complete),
-            coverage: Some(coverage),
-            partitions,
-            redis_databases,
+/// Back up the cluster to a directory or to S3. Exits with code 12 if some data could not be
+/// read
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Backs up all keyspaces unless --keyspace is given. If DIR contains an earlier backup of the cluster,
+only the changes since that backup are read from the cluster. Each backup is self-contained.
+Every region is read unless --consistency local or --local-region is given.
+
+If DIR is s3://BUCKET/PREFIX, set AWS_REGION for Amazon S3, or AWS_ENDPOINT_URL for another service.
+Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from an IAM role.
+
+Examples:
+  kvctl backup create backups
+  kvctl backup create default-backups --keyspace default --full")]
+pub(crate) struct CreateBackupArgs {
+    /// Directory or s3://BUCKET/PREFIX in which to store the backup. A missing directory is
+    /// created
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Create a full backup instead of an incremental one
+    #[arg(long)]
+    full: bool,
+}
+
+impl Run for CreateBackupArgs {
+    const PROPERTIES: Properties = super::TRANSFER;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let (dir, is_full) = (self.dir.as_path(), self.full);
+        let catalog = super::open_catalog(settings, dir)?;
+        let view = connection.fetch_overview().await?;
+        let (local_ms, cluster_ms) = (now_ms(), view.observed_at_ms);
+        warn_about_clock_skew(settings, local_ms, cluster_ms);
+        let keyspaces = select_keyspaces(settings, &view)?;
+        let layout = fetch_layout(connection).await?;
+        let sources = sources::plan(settings, connection, &view, &layout, keyspaces).await?;
+        let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));
+        let begin = run_blocking(move || {
+            let writer = catalog.storage.open_writer()?;
+            let history = catalog.read_history()?;
+            let previous =
+                if is_full { None } else { catalog.find_newest(&history, &cluster_id)? };
+            let now_ms = now_ms();
+            let date =
+                history.date_new_backup(now_ms, cluster_ms + now_ms.saturating_sub(local_ms));
+            let new = writer.begin_backup(date.made_at_ms)?;
+            Ok((writer, previous, new, date))
         });
-    }
-    let seconds = progress.finish().as_secs_f64();
-    // The backup's own reads can reveal a loss.
-    let latest = connection.fetch_overview().await;
-    if view.keys_may_be_missing || latest.is_ok_and(|latest| latest.keys_may_be_missing) {
-        for keyspace in &mut manifest.keyspaces {
-            (keyspace.complete, keyspace.coverage) = (Some(false), Some(Coverage::Incomplete));
+        // The writer holds the directory's lock until the backup is finished.
+        let (_writer, previous, new, date) = begin.await.map_err(mark_not_created)?;
+        let mut manifest = Manifest::new(view.name.clone(), hex(&view.id), new.made_at_ms());
+        warn_about_future(settings, &date.misdated);
+        manifest.misdated_backups = date.misdated;
+        let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
+        let (mut progress, mut tally) =
+            (Progress::new(settings, "backup", None), ProgressTotals::default());
+        let mut generations = Generations::default();
+        let mut failures = Vec::new();
+        let mut missing = BTreeSet::new();
+        for Source { keyspace, partitions, locality, local_region, gaps } in sources {
+            let policy = KeyspaceSettings::from_keyspace(&keyspace);
+            connection.set_locality(locality);
+            let generation =
+                generations.fetch(connection, &policy.name).await.map_err(mark_not_created)?;
+            let copy = KeyspaceCopier {
+                settings: &Settings { keyspace: policy.name.clone(), ..settings.clone() },
+                connection,
+                pages: &pages,
+                throttle: &throttle,
+                new: &new,
+                before: previous
+                    .as_ref()
+                    .and_then(|previous| find_previous_keyspace_backup(previous, &policy)),
+                group_separator: policy.group_by.bytes().next(),
+                is_complete: AtomicBool::new(true),
+            };
+            let mut partitions = tokio::select! {
+                partitions = copy.copy_partitions(partitions, &mut progress, &mut tally) => partitions,
+                never = throttle.run_control_loop(connection) => never,
+            };
+            let mut problem = (!gaps.is_empty()).then(|| describe_gaps(&gaps));
+            match generations.fetch(connection, &policy.name).await {
+                Ok(current) if current == generation => {}
+                Ok(_) => {
+                    partitions = Ok(Vec::new());
+                    problem = Some("it was truncated or deleted during the backup".to_owned());
+                }
+                Err(failure) => partitions = partitions.and(Err(failure)),
+            }
+            if partitions.is_err() {
+                progress.finish();
+            }
+            let is_covered = copy.is_complete.into_inner() && problem.is_none();
+            let coverage = if is_covered {
+                local_region.map_or(Coverage::Complete, Coverage::Local)
+            } else {
+                Coverage::Incomplete
+            };
+            failures.extend(problem.map(|why| incomplete_keyspace_error(&policy.name, why)));
+            missing.extend(gaps);
+            let partitions = partitions.map_err(mark_not_created)?;
+            let mapped =
+                layout.redis_databases.iter().filter(|database| database.keyspace == policy.name);
+            let redis_databases = mapped.map(RedisMapping::from_wire).collect();
+            manifest.keyspaces.push(KeyspaceBackup {
+                policy,
+                complete: Some(coverage == Coverage::Complete),
+                coverage: Some(coverage),
+                partitions,
+                redis_databases,
+            });
         }
-        failures.push(damaged_cluster_error());
+        let seconds = progress.finish().as_secs_f64();
+        // The backup's own reads can reveal a loss.
+        let latest = connection.fetch_overview().await;
+        if view.keys_may_be_missing || latest.is_ok_and(|latest| latest.keys_may_be_missing) {
+            for keyspace in &mut manifest.keyspaces {
+                (keyspace.complete, keyspace.coverage) = (Some(false), Some(Coverage::Incomplete));
+            }
+            failures.push(damaged_cluster_error());
+        }
+        missing.extend(pages.unavailable_nodes().unwrap_or_default());
+        let existing = view.keyspaces.iter().filter_map(|view| Some(&view.keyspace.as_ref()?.name));
+        let omitted = existing.filter(|name| !manifest.has_keyspace(name)).cloned().collect();
+        manifest.omitted_keyspaces = Some(omitted);
+        manifest.update_format();
+        manifest.missing = missing.into_iter().collect();
+        manifest.complete = manifest.coverage() == Coverage::Complete;
+        manifest.finished_at_ms = Some((now_ms() + date.clock_lag_ms).max(manifest.made_at_ms));
+        let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
+        record_backup(settings, connection, &manifest).await;
+        let id = format_backup_id(manifest.made_at_ms);
+        let files = BackupFiles::new(&storage, &id);
+        let found =
+            StoredBackup { id, files, manifest, corrupt_manifest: None, skipped: Vec::new() };
+        super::print_backups(
+            settings,
+            SCHEMA.name,
+            &[ListedBackup { stored: found, absent_files: 0 }],
+        )?;
+        print_note(
+            settings,
+            &format!(
+                "backed up {}, {} in {seconds:.1} s ({} read from the cluster)",
+                proto::format::counted(tally.keys, "key"),
+                size(tally.bytes),
+                size(tally.source_bytes)
+            ),
+        );
+        failures.extend(pages.incomplete_error("backup"));
+        Ok(failures.iter().map(|it| it.report(settings.error_format())).max().unwrap_or(Exit::Ok))
     }
-    missing.extend(pages.unavailable_nodes().unwrap_or_default());
-    let existing = view.keyspaces.iter().filter_map(|view| Some(&view.keyspace.as_ref()?.name));
-    let omitted = existing.filter(|name| !manifest.has_keyspace(name)).cloned().collect();
-    manifest.omitted_keyspaces = Some(omitted);
-    manifest.update_format();
-    manifest.missing = missing.into_iter().collect();
-    manifest.complete = manifest.coverage() == Coverage::Complete;
-    manifest.finished_at_ms = Some((now_ms() + date.clock_lag_ms).max(manifest.made_at_ms));
-    let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
-    record_backup(settings, connection, &manifest).await;
-    let id = format_backup_id(manifest.made_at_ms);
-    let files = BackupFiles::new(&storage, &id);
-    let found = StoredBackup { id, files, manifest, corrupt_manifest: None, skipped: Vec::new() };
-    super::print_backups(
-        settings,
-        "kvctl.backup.create/v1",
-        &[ListedBackup { stored: found, absent_files: 0 }],
-    )?;
-    print_note(
-        settings,
-        &format!(
-            "backed up {}, {} in {seconds:.1} s ({} read from the cluster)",
-            proto::format::counted(tally.keys, "key"),
-            size(tally.bytes),
-            size(tally.source_bytes)
-        ),
-    );
-    failures.extend(pages.incomplete_error("backup"));
-    Ok(failures.iter().map(|it| it.report(settings.error_format())).max().unwrap_or(Exit::Ok))
 }
 
 fn warn_about_clock_skew(settings: &Settings, local_ms: u64, cluster_ms: u64) {

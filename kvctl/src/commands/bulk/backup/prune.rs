@@ -5,24 +5,30 @@ mod retention;
 use super::catalog::{Catalog, Entry, select_cluster};
 use super::storage::{StorageWriter, is_backup_id, list_absent_files, run_blocking};
 use super::verify;
-use crate::args::PruneArgs;
+use crate::command::{CHANGE, Properties, Run};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{ClusterName, CommandResult, Envelope, print_note};
+use crate::output::{ClusterName, CommandResult, Envelope, Schema, print_note};
 use crate::time::now_ms;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args, value_parser};
 use proto::format::counted;
 use retention::{Candidate, KeepReason, Retention};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
+
+const SCHEMA: Schema = Schema::enveloped::<Vec<PruneDecision>>("kvctl.backup.prune/v1");
 
 /// The JSON output of `backup prune` for one backup.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct PruneDecision {
+struct PruneDecision {
     backup: String,
     /// The backup's cluster, if its manifest is readable.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,23 +61,60 @@ impl Plan {
     }
 }
 
-pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Failure> {
-    if settings.has_keyspace_flag {
-        return Err(Failure::usage("backup prune does not support --keyspace")
-            .why("it deletes whole backups, and applies the retention rules to every keyspace")
-            .state("nothing was changed"));
-    }
-    let is_absent = |failure: &Failure| match failure.code() {
-        "BACKUP_UNKNOWN" => true,
-        "FILE" => args.dir.try_exists().is_ok_and(|exists| !exists),
-        _ => false,
-    };
-    match prune(settings, &args).await {
-        Err(failure) if args.if_exists && is_absent(&failure) => {
-            print_note(settings, &format!("no backups were deleted: {failure}"));
-            print_plan(settings, &Plan::default()).map(|()| Exit::Ok)
+/// Delete old backups
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("retention").required(true).multiple(true))]
+#[command(after_help = "\
+A backup is kept if any rule selects it for any of its keyspaces. The newest complete backup and
+backups in progress are never deleted.
+
+Examples:
+  kvctl backup prune backups --keep-last 3 --keep-daily 14 --dry-run
+  kvctl backup prune backups --keep-last 1 --yes")]
+pub(crate) struct PruneArgs {
+    /// Directory or s3://BUCKET/PREFIX that holds the backups
+    #[arg(value_name = "DIR")]
+    pub dir: PathBuf,
+    /// Keep the N newest complete backups
+    #[arg(long, value_name = "N", group = "retention", value_parser = value_parser!(u32).range(1..))]
+    pub keep_last: Option<u32>,
+    /// Keep the newest complete backup of each of the last N days (UTC) that have one
+    #[arg(long, value_name = "N", group = "retention", value_parser = value_parser!(u32).range(1..))]
+    pub keep_daily: Option<u32>,
+    /// Prune only the backups of the cluster whose ID starts with ID. Required if DIR holds backups
+    /// of several clusters [default: the profile's cluster_id]
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    pub cluster_id: Option<String>,
+    /// Succeed if DIR does not exist or has no backups of the cluster
+    #[arg(long)]
+    pub if_exists: bool,
+    /// Show which backups would be deleted, without deleting them
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+impl Run for PruneArgs {
+    const PROPERTIES: Properties = CHANGE;
+    const SCHEMAS: &[Schema] = &[SCHEMA];
+
+    async fn run(self, settings: &Settings, _: &Connection) -> Result<Exit, Failure> {
+        if settings.has_keyspace_flag {
+            return Err(Failure::usage("backup prune does not support --keyspace")
+                .why("it deletes whole backups, and applies the retention rules to every keyspace")
+                .state("nothing was changed"));
         }
-        result => result,
+        let is_absent = |failure: &Failure| match failure.code() {
+            "BACKUP_UNKNOWN" => true,
+            "FILE" => self.dir.try_exists().is_ok_and(|exists| !exists),
+            _ => false,
+        };
+        match prune(settings, &self).await {
+            Err(failure) if self.if_exists && is_absent(&failure) => {
+                print_note(settings, &format!("no backups were deleted: {failure}"));
+                print_plan(settings, &Plan::default()).map(|()| Exit::Ok)
+            }
+            result => result,
+        }
     }
 }
 
@@ -120,7 +163,7 @@ async fn prune(settings: &Settings, args: &PruneArgs) -> Result<Exit, Failure> {
 
 fn print_plan(settings: &Settings, plan: &Plan) -> Result<(), Failure> {
     let answer = CommandResult {
-        envelope: &Envelope::without_cluster("kvctl.backup.prune/v1", &plan.decisions),
+        envelope: &Envelope::without_cluster(SCHEMA.name, &plan.decisions),
         heading: String::new(),
         table: build_table(plan),
         names: plan.list_deleted().into_iter().collect(),

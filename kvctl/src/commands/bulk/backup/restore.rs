@@ -18,10 +18,12 @@ use super::catalog::StoredBackup;
 use super::dating::is_future;
 use super::manifest::{Coverage, KeyspaceBackup};
 use super::records::BackupItems;
-use crate::advice;
-use crate::args::{OnConflict, RestoreArgs, RestoreCheck};
+use crate::args::parse_past_time;
+use crate::args::{BackupSelector, IntegerOptions, OnConflict, WriteQuorum};
+use crate::command::{Properties, Run, TEXT_OR_JSON};
 use crate::commands::bulk::load::{
-    self, Items, LoadCounts, LoadOptions, ReportFile, Source, TargetKeyspace,
+    self, FAILED_KEY_SCHEMA, Items, LoadCounts, LoadOptions, REPORT_SCHEMA, ReportFile, Source,
+    TargetKeyspace,
 };
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::topology::keyspaces;
@@ -31,11 +33,12 @@ use crate::connection::Connection;
 use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::key;
 use crate::keyspace::mode_name;
-use crate::output::{CommandResult, Envelope, Names, print_note};
+use crate::output::{CommandResult, Envelope, Names, Schema, print_note};
 use crate::time::now_ms;
+use crate::{advice, key};
 use changes::Change;
+use clap::{Args, ValueEnum};
 use compare::{Comparer, Comparison};
 use mappings::MappingPlan;
 use proto::duration;
@@ -45,9 +48,13 @@ use proto::shell::quoted;
 use proto::v1::{ClusterView, Keyspace, RedisDatabase};
 use selection::KeySelection;
 use source::{Origin, SelectedBackup};
+use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use changes::RestorePreview;
+use changes::RestorePreview;
+
+const SCHEMA: Schema = Schema::enveloped::<Vec<RestorePreview>>("kvctl.backup.restore.dry_run/v1");
 
 /// A validated restore of one backup.
 struct Restore<'a> {
@@ -89,15 +96,93 @@ impl RestoreTarget {
     }
 }
 
-pub(super) async fn run(
-    settings: &Settings,
-    connection: &Connection,
-    args: RestoreArgs,
-) -> Result<Exit, Failure> {
-    let report = ReportFile::create(args.report.clone(), None)?;
-    let mut counts = LoadCounts::default();
-    let result = restore_backup(settings, connection, args, &mut counts).await;
-    report.finish(counts, result)
+/// Restore a backup into the original cluster or a different one
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Keys in the backup are restored to their backed-up values, including keys that were deleted later.
+Keys created after the backup are kept unless --exact is given. A missing keyspace is created with
+its original settings. If the restore is interrupted, run it again.
+
+By default, the newest backup of the connected cluster is restored. If DIR holds only the backups of
+one other cluster, the newest of them is restored, provided that the connected cluster has no
+other data in those keyspaces. Otherwise, select a backup with --backup or --cluster-id.
+
+Examples:
+  kvctl backup restore backups --yes
+  kvctl backup restore backups --exact --dry-run
+  kvctl backup restore backups --keyspace default --prefix user: --exact --yes
+  kvctl backup restore backups --keyspace default --on-conflict skip --yes
+  kvctl backup restore backups --keyspace default --into default-before --yes")]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    pub which: BackupSelector,
+    /// Restore the backup even if it fails the named checks
+    #[arg(long, value_enum, value_name = "CHECK", value_delimiter = ',')]
+    pub force: Vec<RestoreCheck>,
+    /// Use the last complete backup that finished by TIME. Specify a timestamp such as
+    /// 2026-11-23T14:00Z, or an age such as 90m
+    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_past_time)]
+    pub at: Option<u64>,
+    /// Restore only this key; may be repeated. Requires --keyspace
+    #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
+    pub key: Vec<OsString>,
+    /// Restore only keys with this prefix. Requires --keyspace
+    #[arg(long, value_name = "TEXT")]
+    pub prefix: Option<OsString>,
+    /// Also delete the selected keys that are not in the backup. Stop all writers first
+    #[arg(long)]
+    pub exact: bool,
+    /// Show what the restore would change, without writing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Write the result to this file as JSON
+    #[arg(long, value_name = "FILE", conflicts_with = "dry_run")]
+    pub report: Option<PathBuf>,
+    /// Name of the keyspace to restore into. Use --keyspace to select the source keyspace in the
+    /// backup
+    #[arg(long, value_name = "NAME")]
+    pub into: Option<String>,
+    /// Action to take if a key already has a value
+    #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
+    pub on_conflict: OnConflict,
+    /// Reduce any TTL that exceeds the keyspace's --ttl-max to that maximum. By default, such keys
+    /// are rejected
+    #[arg(long)]
+    pub cap_ttl: bool,
+    #[command(flatten)]
+    pub integers: IntegerOptions,
+    #[command(flatten)]
+    pub quorum: WriteQuorum,
+}
+
+/// A check of `backup restore` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RestoreCheck {
+    /// Accept a backup that is marked as incomplete because some data could not be read
+    Incomplete,
+    /// Let --exact delete keys although the backup may lack the writes of other regions
+    Local,
+    /// Restore all keyspaces although KVCTL_KEYSPACE or the config file selects one
+    AllKeyspaces,
+    /// Accept a backup that lacks some keyspaces, which keep their current contents
+    MissingKeyspaces,
+    /// Create a keyspace with fewer replicas than the backed-up one, if adding nodes would not restore
+    /// its settings
+    LowReplication,
+    /// Restore into a keyspace of another kind, or from a strict keyspace into a sloppy one
+    Kind,
+}
+
+impl Run for RestoreArgs {
+    const PROPERTIES: Properties = super::TRANSFER.printing(TEXT_OR_JSON);
+    const SCHEMAS: &[Schema] = &[FAILED_KEY_SCHEMA, REPORT_SCHEMA, SCHEMA];
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        let report = ReportFile::create(self.report.clone(), None)?;
+        let mut counts = LoadCounts::default();
+        let result = restore_backup(settings, connection, self, &mut counts).await;
+        report.finish(counts, result)
+    }
 }
 
 async fn restore_backup(
@@ -401,7 +486,7 @@ impl Restore<'_> {
             )
         }));
         let answer = CommandResult {
-            envelope: &Envelope::from_view("kvctl.backup.restore.dry_run/v1", view, previews),
+            envelope: &Envelope::from_view(SCHEMA.name, view, previews),
             heading: String::new(),
             table: changes::build_table(compared.clone().map(|(it, changes)| (it.name(), changes))),
             names: Names::default(),

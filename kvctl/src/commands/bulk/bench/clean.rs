@@ -10,19 +10,21 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{Envelope, print_json, print_note};
+use crate::output::{Envelope, Schema, print_json, print_note};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use proto::format::counted;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+pub(crate) const SCHEMA: Schema = Schema::enveloped::<CleanResult>("kvctl.bench.clean/v1");
+
 /// Number of keys per scan page.
 const PAGE: u32 = 1024;
 
 /// The JSON output of `bench --clean`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct CleanResult {
+struct CleanResult {
     keyspace: String,
     /// Number of keys that were deleted.
     deleted: u64,
@@ -60,7 +62,7 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
     if settings.format.is_json() {
         let keyspace = settings.keyspace.clone();
         let result = CleanResult { keyspace, deleted, complete: incomplete.is_none() };
-        print_json(settings, &Envelope::without_cluster("kvctl.bench.clean/v1", result))?;
+        print_json(settings, &Envelope::without_cluster(SCHEMA.name, result))?;
     }
     incomplete
         .map_or(Ok(Exit::Ok), |it| Err(it.state("keys that the listing missed were not deleted")))

@@ -1,7 +1,7 @@
 //! Generates benchmark keys and values. Each value encodes the sequence number of the put that
 //! wrote it, so that reads can be verified byte for byte.
 
-use crate::args::SizeRange;
+use super::SizeRange;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};

@@ -1,20 +1,19 @@
 //! Formats the benchmark report as a table or as JSON.
 
 use super::clients::BenchRun;
-use super::format_size_range;
 use super::ledger::ReadViolation;
 use super::live::{format_latency, latency_at_quantile};
 use super::servers::CpuUsage;
 use super::stats::RequestStats;
 use super::transport::RequestOptions;
 use super::workload::Operation;
-use crate::args;
+use super::{BenchArgs, format_size_range};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, Names};
+use crate::output::{CommandResult, Envelope, Names, Schema};
 use crate::printable::escape_control_chars;
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
@@ -23,6 +22,8 @@ use proto::format::counted;
 use proto::v1::{ClusterView, Keyspace, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+pub(crate) const SCHEMA: Schema = Schema::enveloped::<BenchReport>("kvctl.bench/v1");
 
 /// The results of a benchmark run.
 pub(super) struct BenchResults {
@@ -52,7 +53,7 @@ impl VerificationResult {
 
 /// The JSON output of `kvctl bench`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct BenchReport {
+struct BenchReport {
     mix: String,
     distribution: String,
     keyspace: String,
@@ -129,7 +130,7 @@ impl BenchResults {
     pub(super) fn print(
         &self,
         settings: &Settings,
-        args: &args::BenchArgs,
+        args: &BenchArgs,
         run: &BenchRun,
         view: &ClusterView,
         keyspace: &Keyspace,
@@ -167,7 +168,7 @@ impl BenchResults {
             heading: self.format_heading(settings, args, &data),
             table: build_latency_table(&rows, seconds),
             names: Names::default(),
-            envelope: &Envelope::from_view("kvctl.bench/v1", view, data),
+            envelope: &Envelope::from_view(SCHEMA.name, view, data),
         };
         answer.print(settings)
     }
@@ -247,12 +248,7 @@ impl BenchResults {
         }
     }
 
-    fn format_heading(
-        &self,
-        settings: &Settings,
-        args: &args::BenchArgs,
-        data: &BenchReport,
-    ) -> String {
+    fn format_heading(&self, settings: &Settings, args: &BenchArgs, data: &BenchReport) -> String {
         let mut lines = vec![
             format!(
                 "mix {} of {} with {}, {}  keyspace {} N={} R={} W={} {}",
@@ -376,6 +372,7 @@ fn format_enum_value(value: &impl ValueEnum) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::SizeRange;
     use super::*;
     use std::time::Duration;
 
@@ -390,7 +387,7 @@ mod tests {
         let keyspace =
             Keyspace { n: 3, r: 2, w: 2, mode: Mode::Strict as i32, ..Default::default() };
         let sloppy = Keyspace { mode: Mode::Sloppy as i32, ..keyspace.clone() };
-        let sizes = args::SizeRange { min: 1, max: 1 };
+        let sizes = SizeRange { min: 1, max: 1 };
         let records = crate::commands::bulk::bench::records::RecordGenerator { run: 0, sizes };
         let options = |r| RequestOptions {
             keyspace: String::new(),

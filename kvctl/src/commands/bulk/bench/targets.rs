@@ -1,7 +1,7 @@
 //! Selects the nodes that receive the benchmark's requests.
 
+use super::BenchArgs;
 use super::router::Router;
-use crate::args::BenchArgs;
 use crate::commands::cluster::nodes::find_node;
 use crate::config::Settings;
 use crate::connection::{find_member_endpoints, verify_address};

@@ -2,7 +2,7 @@
 //! caller supplies the random number generator.
 
 use super::ledger::Ledger;
-use crate::args::{Distribution, WorkloadMix};
+use super::{Distribution, WorkloadMix};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand_distr::Zipf;

@@ -1,8 +1,8 @@
 //! Detects the rows of a table whose meaning depends on its dialect. Nothing in a file declares the
 //! dialect, and a wrong guess would silently merge rows or alter values.
 
+use super::Dialect;
 use super::quoting::{Quoting, classify_quoting};
-use crate::args::Dialect;
 use crate::tsv::unescape;
 
 /// The header of `kvctl ls -o tsv`.

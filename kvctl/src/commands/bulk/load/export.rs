@@ -7,7 +7,7 @@ mod records;
 use super::input::{EMPTY, decode_input, empty_input_error, open_input};
 use super::item::{ItemValues, Items, LoadItem, SourcePosition};
 use super::json::ObjectText;
-use crate::args::{ExportFormat, LoadArgs, LoadCheck};
+use super::{ExportFormat, LoadArgs, LoadCheck};
 use crate::encoding::from_base64;
 use crate::error::Failure;
 use crate::key;

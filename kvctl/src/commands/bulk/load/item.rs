@@ -1,7 +1,7 @@
 //! The unit of work of `kvctl load`: a key, its values and its location in the input.
 
+use super::Dialect;
 use super::expiry::Expiry;
-use crate::args::Dialect;
 use crate::commands::bulk::tree::TreeFile;
 use crate::error::Failure;
 use crate::value::SENDABLE_BYTES_MAX;

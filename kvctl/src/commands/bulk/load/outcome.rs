@@ -5,10 +5,13 @@ use super::report::LoadCounts;
 use crate::error::{Failure, FailureDetails};
 use crate::exit::Exit;
 use crate::key;
+use crate::output::Schema;
 use crate::output::progress::ProgressTotals;
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
+
+pub(crate) const SCHEMA: Schema = Schema::bare::<FailedKey>("kvctl.load/v1");
 
 /// The JSON output for a key that could not be loaded.
 #[derive(Debug, JsonSchema, Serialize)]

@@ -7,7 +7,7 @@ use super::expiry::Expiry;
 use super::item::{ItemValues, LoadItem, LoadValue, SourcePosition};
 use super::source::Source;
 use super::target::{COLLECTION_REQUIREMENTS, TargetKeyspace};
-use crate::args::{LoadArgs, LoadCheck};
+use super::{LoadArgs, LoadCheck};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

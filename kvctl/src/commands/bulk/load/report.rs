@@ -2,16 +2,18 @@
 
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{Envelope, to_pretty_json};
+use crate::output::{Envelope, Schema, to_pretty_json};
 use crate::value::write_file;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+pub(crate) const SCHEMA: Schema = Schema::enveloped::<LoadReport>("kvctl.load.report/v1");
+
 /// The result of a load or a restore.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct LoadReport {
+struct LoadReport {
     /// The exit code of the command.
     exit: u8,
     /// The code of the error that stopped the command early, such as `UNREACHABLE`.
@@ -83,7 +85,7 @@ impl ReportFile {
         };
         let duration_ms = self.started_at.elapsed().as_millis() as u64;
         let report = LoadReport { exit: exit as u8, error, duration_ms, counts };
-        let json = to_pretty_json(&Envelope::without_cluster("kvctl.load.report/v1", report))?;
+        let json = to_pretty_json(&Envelope::without_cluster(SCHEMA.name, report))?;
         let written = write_file(path, json.as_bytes());
 
         let exit = result?;

@@ -1,9 +1,9 @@
 //! Splits delimited text into rows, after detecting its separator and line terminator.
 
+use super::Dialect;
 use super::dialect::{hide_escaped_quotes, infer_dialect};
 use super::item::{Columns, TEXT_BYTES_MAX};
 use super::quoting::PaddingFilter;
-use crate::args::Dialect;
 use csv_core::ReadRecordResult;
 use std::io::{self, BufRead, Read};
 

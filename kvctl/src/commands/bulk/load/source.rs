@@ -9,7 +9,7 @@ use super::item::{
 use super::json::{ObjectReader, ObjectText};
 use super::rows::{parse_declared_separator, parse_header_columns};
 use super::table::TableReader;
-use crate::args::{LoadArgs, LoadCheck};
+use super::{LoadArgs, LoadCheck};
 use crate::commands::bulk::tree::{self, TreeFile};
 use crate::encoding::from_base64;
 use crate::error::Failure;

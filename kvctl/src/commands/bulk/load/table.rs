@@ -1,10 +1,10 @@
 //! Converts the rows of a delimited table to keys and values.
 
+use super::Dialect;
 use super::dialect::{AmbiguityCheck, DIALECT_ADVICE, may_be_unquoted};
 use super::item::{Columns, ItemValues, LoadItem, SourcePosition};
 use super::quoting::{Quoting, classify_quoting};
 use super::rows::{Row, RowReader, find_columns, normalize_column_name};
-use crate::args::Dialect;
 use crate::error::Failure;
 use crate::{key, tsv};
 use bytes::Bytes;

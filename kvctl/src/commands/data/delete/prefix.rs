@@ -1,8 +1,8 @@
 //! `delete --prefix`: lists the keys with a prefix, asks for confirmation and deletes them.
 
+use super::DeleteArgs;
 use super::bulk::{DeleteTotals, delete_listed_keys, format_examples};
 use super::list::DeleteList;
-use crate::args::DeleteArgs;
 use crate::commands::data::gaps::describe_gaps;
 use crate::commands::data::scan::{FullScan, ScanFilter, incomplete_error};
 use crate::commands::data::sources::wait_for_gaps;
@@ -12,19 +12,22 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
-use crate::{key, output, region};
+use crate::output::{self, Schema};
+use crate::{key, region};
 use bytes::Bytes;
 use proto::format::{counted, size};
 use proto::shell::quoted;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+pub(crate) const SCHEMA: Schema = Schema::bare::<PrefixDeleteOutput>("kvctl.delete.prefix/v1");
+
 /// Maximum number of keys per page of the listing.
 const PAGE_KEYS_MAX: u32 = 1024;
 
 /// The JSON output of `delete --prefix`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct PrefixDeleteOutput {
+struct PrefixDeleteOutput {
     schema: &'static str,
     /// The prefix as text, or null if it is not UTF-8.
     prefix: Option<String>,
@@ -97,7 +100,7 @@ pub(super) async fn run(
         delete_listed_keys(settings, connection, &args.quorum, list).await?
     };
     let result = PrefixDeleteOutput {
-        schema: "kvctl.delete.prefix/v1",
+        schema: SCHEMA.name,
         prefix: key::to_json_text(&prefix),
         prefix_b64: crate::encoding::to_base64(&prefix),
         keyspace: settings.keyspace.clone(),

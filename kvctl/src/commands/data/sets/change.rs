@@ -10,7 +10,8 @@ use crate::connection::batch::item_error;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output};
+use crate::key;
+use crate::output::{self, Schema};
 use bytes::Bytes;
 use proto::v1::{GetManyRequest, PutRequest, batch_write, get_outcome};
 use schemars::JsonSchema;
@@ -18,6 +19,9 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeSet, HashSet};
 use std::slice::from_ref;
+
+pub(crate) const ADD_SCHEMA: Schema = Schema::bare::<SetChangeOutput>("kvctl.sadd/v1");
+pub(crate) const REMOVE_SCHEMA: Schema = Schema::bare::<SetChangeOutput>("kvctl.srem/v1");
 
 /// Maximum number of members per batch.
 const BATCH: usize = 256;
@@ -27,7 +31,7 @@ const SHOWN_MAX: usize = 10;
 
 /// The JSON output of `sadd` and `srem`.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct SetChangeOutput {
+struct SetChangeOutput {
     schema: &'static str,
     /// The set's name as text, or null if it is not UTF-8.
     set: Option<String>,
@@ -168,8 +172,8 @@ impl SetChange<'_> {
             return Ok(());
         }
         let schema = match self.action {
-            SetAction::Add { .. } => "kvctl.sadd/v1",
-            SetAction::Remove => "kvctl.srem/v1",
+            SetAction::Add { .. } => ADD_SCHEMA.name,
+            SetAction::Remove => REMOVE_SCHEMA.name,
         };
         let changed = SetChangeOutput {
             schema,

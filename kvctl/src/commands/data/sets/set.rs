@@ -1,6 +1,6 @@
 //! Maps set members to keys.
 
-use crate::args::SetMemberArgs;
+use super::SetMemberArgs;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

@@ -1,7 +1,7 @@
 //! Records the progress of a rolling restart in a file, so that it can be resumed.
 
+use super::RestartNodesArgs;
 use crate::advice::format_rerun_command;
-use crate::args::RestartNodesArgs;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;

@@ -1,7 +1,7 @@
 //! Selects the backup to restore from a location that may hold backups of several clusters.
 
+use super::{RestoreArgs, RestoreCheck};
 use crate::advice;
-use crate::args::{RestoreArgs, RestoreCheck};
 use crate::commands::bulk::backup::catalog::{
     BackupQuery, Catalog, StoredBackup, warn_about_future,
 };

@@ -1,7 +1,7 @@
 //! Converts DynamoDB items, whose attributes are tagged with their types, to keys and plain JSON.
 
 use super::Fields;
-use crate::args::LoadArgs;
+use crate::commands::bulk::load::LoadArgs;
 use crate::encoding::from_base64;
 use crate::error::Failure;
 use serde::{Deserialize, Serialize};

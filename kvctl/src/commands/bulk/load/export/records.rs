@@ -6,7 +6,7 @@
 //! iterator.
 
 use super::super::json::{ObjectReader, ObjectText, check_length};
-use crate::args::ExportFormat;
+use crate::commands::bulk::load::ExportFormat;
 use std::io::{self, BufRead};
 
 pub(super) struct RecordReader<R> {

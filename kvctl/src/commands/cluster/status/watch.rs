@@ -1,7 +1,7 @@
 //! `status --watch`: displays the cluster status continuously.
 
-use super::{differences, status, summary};
 use crate::args::format::Format;
+use crate::commands::cluster::{differences, summary};
 use crate::config::{Settings, StreamProperties};
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -75,7 +75,7 @@ async fn render_frame(
     let (columns, _) = terminal_dimensions();
     let stdout = StreamProperties { columns: Some(columns), ..settings.stdout };
     let settings = Settings { stdout, ..settings.clone() };
-    status::render(&settings, connection, view).await
+    super::render(&settings, connection, view).await
 }
 
 fn draw(screen: &mut Screen, text: &str) -> Result<(), Failure> {
@@ -106,7 +106,7 @@ async fn report_changes(
     if settings.format == Format::Jsonl {
         let complete = if view.sparse { Some(connection.fetch_view().await?) } else { None };
         let view = complete.as_ref().unwrap_or(view);
-        return output::write(status::render(settings, connection, view).await?.as_bytes());
+        return output::write(super::render(settings, connection, view).await?.as_bytes());
     }
     let at = format_rfc3339(view.observed_at_ms);
     let lines = changes.iter().map(|change| format!("{at}  {}\n", escape_control_chars(change)));

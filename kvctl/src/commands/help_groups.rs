@@ -1,10 +1,9 @@
 //! Groups the subcommands by topic in the top-level help. By default, clap would print them as one
 //! long list. Also summarizes that help for `--help`, and omits the global options from the help of each subcommand.
 
-use crate::args::Cli;
-use crate::args::translate::{Suggestion, translate_process_args};
+use crate::commands::Cli;
 use crate::output::table::wrap_text;
-use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, Command, CommandFactory};
 use terminal_size::{Width, terminal_size_of};
 
 /// The headings of the top-level help, each with its commands in display order.
@@ -67,55 +66,8 @@ const MIN_WIDTH: usize = 40;
 /// terminal.
 const MAX_WIDTH: usize = 80;
 
-/// Why the command line did not yield a command to run.
-pub(crate) enum ParseError {
-    /// A usage error, or a request for help or for the version.
-    Clap(clap::Error),
-    /// A spelling of another tool that kvctl does not accept.
-    Foreign(Suggestion),
-}
-
-/// Parses the process's command-line arguments.
-pub(crate) fn parse_process_args() -> Result<Cli, ParseError> {
-    let mut root = Cli::command();
-    // Translating and preparing the help take time, so they are done only after parsing has stopped.
-    let mut matches = root.try_get_matches_from_mut(std::env::args_os()).or_else(|_| {
-        let translation = translate_process_args(&root);
-        if let Some(suggestion) = translation.suggestion {
-            return Err(ParseError::Foreign(suggestion));
-        }
-        let parser = build_command_for_help().help_template(format_summary(&root));
-        parser.try_get_matches_from(translation.args).map_err(ParseError::Clap)
-    })?;
-    if let Some(flag) = find_empty_target(&matches) {
-        let message = format!("{flag} must not be empty; it may come from an unset shell variable");
-        return Err(ParseError::Clap(root.error(clap::error::ErrorKind::InvalidValue, message)));
-    }
-    Cli::from_arg_matches_mut(&mut matches)
-        .map_err(|error| ParseError::Clap(error.format(&mut root)))
-}
-
-/// Returns an argument that selects the command's target and is empty. It would otherwise count as
-/// omitted, and select another cluster, the default keyspace or all nodes.
-fn find_empty_target(matches: &clap::ArgMatches) -> Option<&'static str> {
-    const TARGETS: [(&str, &str); 6] = [
-        ("endpoint", "--endpoint"),
-        ("profile", "--profile"),
-        ("keyspace", "--keyspace"),
-        ("local_region", "--local-region"),
-        ("node", "the node name"),
-        ("target", "--for"),
-    ];
-    let is_empty = |id: &str| {
-        let values = matches.try_get_raw(id).ok().flatten();
-        values.is_some_and(|mut values| values.all(|value| value.is_empty()))
-    };
-    let found = TARGETS.into_iter().find(|(id, _)| is_empty(id));
-    found.map(|(_, name)| name).or_else(|| find_empty_target(matches.subcommand()?.1))
-}
-
 /// Formats the output of `kvctl --help`, which fits on two screens. `kvctl help` is complete.
-fn format_summary(root: &Command) -> String {
+pub(super) fn format_summary(root: &Command) -> String {
     let style = *root.get_styles().get_header();
     let heading = |text: &str| format!("\n{style}{text}:{style:#}\n");
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");

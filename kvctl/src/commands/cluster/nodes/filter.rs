@@ -1,13 +1,14 @@
 //! Selects the nodes that `nodes list` prints. A sparse cluster is filtered and paged by the server.
 //! A full mesh is filtered here, because kvctl fetches all of its nodes anyway.
 
-use super::node_json::state_name;
-use crate::args::{ListNodesArgs, NodeOrder, NodeStateFilter};
+use super::ListNodesArgs;
+use crate::commands::cluster::node_json::state_name;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::connection::views::{Freshness, PAGE_NODES_MAX, append_page};
 use crate::default_limit::default_limit;
 use crate::error::Failure;
+use clap::ValueEnum;
 use proto::natural;
 use proto::shell::quoted;
 use proto::v1::{ClusterView, Level, NodePage, NodeState};
@@ -86,6 +87,32 @@ pub(super) fn format_next_command(args: &ListNodesArgs, after: &str) -> String {
         Some(format!("--after {}", quoted(after))),
     ];
     words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+/// A node state accepted by `nodes list --state`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum NodeStateFilter {
+    Up,
+    Down,
+    Unknown,
+}
+
+/// The sort order of `nodes list`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum NodeOrder {
+    Name,
+    Zone,
+    State,
+    /// Sort by share of the data, largest first
+    Share,
+    /// Sort by deviation from the node's fair share of the data, largest first
+    Dev,
+    /// Sort by replication lag, highest first
+    Lag,
+    /// Sort by number of keys, highest first
+    Keys,
+    /// Sort by disk usage, highest first
+    Disk,
 }
 
 #[cfg(test)]
