@@ -42,7 +42,17 @@ macro_rules! subcommands {
     };
 }
 
-pub(super) use subcommands;
+/// Defines the enum of the top-level commands, and the topics under which the help lists them.
+macro_rules! topics {
+    ($($topic:literal { $($(#[$kind:ident])? $variant:ident($arguments:ty),)* })*) => {
+        subcommands! { Command { $($($(#[$kind])? $variant($arguments),)*)* } }
+
+        /// Each topic, with the number of consecutive commands that belong to it.
+        const TOPICS: &[(&str, usize)] = &[$(($topic, [$(stringify!($variant)),*].len())),*];
+    };
+}
+
+pub(super) use {subcommands, topics};
 
 pub(super) type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 

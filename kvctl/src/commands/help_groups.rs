@@ -1,42 +1,10 @@
 //! Groups the subcommands by topic in the top-level help. By default, clap would print them as one
 //! long list. Also summarizes that help for `--help`, and omits the global options from the help of each subcommand.
 
-use crate::commands::Cli;
+use super::{Cli, TOPICS};
 use crate::output::table::wrap_text;
 use clap::{Arg, Command, CommandFactory};
 use terminal_size::{Width, terminal_size_of};
-
-/// The headings of the top-level help, each with its commands in display order.
-const GROUPS: &[(&str, &[&str])] = &[
-    (
-        "Keys and values",
-        &["get", "put", "delete", "exists", "incr", "touch", "ls", "watch", "edit"],
-    ),
-    ("Sets", &["sadd", "srem", "smembers"]),
-    ("Siblings", &["siblings", "resolve"]),
-    ("Bulk data and backups", &["load", "dump", "backup"]),
-    (
-        "Monitoring",
-        &["status", "check", "doctor", "events", "clients", "hot", "ring", "locate", "debug"],
-    ),
-    (
-        "Cluster topology",
-        &[
-            "cluster",
-            "nodes",
-            "regions",
-            "keyspaces",
-            "redis",
-            "quorum",
-            "rebalance",
-            "apply",
-            "plan",
-            "ops",
-        ],
-    ),
-    ("Maintenance", &["repair", "hints", "scrub", "lost-keys", "gc", "compact", "certs"]),
-    ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
-];
 
 /// The commands that `kvctl --help` describes. It only names the others.
 const COMMON_COMMANDS: [&str; 10] =
@@ -54,7 +22,7 @@ const SUMMARY_EXAMPLES: &str = "  kvd dev --detach                    # start a 
 const SUMMARY_OPTIONS: &str =
     "      --endpoint <HOST:PORT>  Any node of the cluster [default: 127.0.0.1:7400]
   -k, --keyspace <NAME>       Keyspace to operate on
-  -o, --output <FORMAT>       table, wide, json, jsonl, tsv, name or raw
+  -o, --output <FORMAT>       table, wide, json, jsonl, tsv, name, name0 or raw
       --yes                   Answer yes to confirmation prompts
 ";
 
@@ -78,9 +46,9 @@ pub(super) fn format_summary(root: &Command) -> String {
     }
 
     text += &heading("More commands");
-    for (topic, names) in GROUPS {
-        let others =
-            Vec::from_iter(names.iter().copied().filter(|name| !COMMON_COMMANDS.contains(name)));
+    for (topic, commands) in group_by_topic(root) {
+        let names = commands.into_iter().map(Command::get_name);
+        let others = Vec::from_iter(names.filter(|name| !COMMON_COMMANDS.contains(name)));
         text += &format!("  {topic:<21}  {}\n", others.join(" "));
     }
 
@@ -120,9 +88,9 @@ fn build_root_command() -> Command {
 fn apply_grouped_help(root: Command, width: usize) -> Command {
     let style = *root.get_styles().get_header();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
-    for (heading, names) in GROUPS {
+    for (heading, commands) in group_by_topic(&root) {
         template += &format!("{style}{heading}:{style:#}\n");
-        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+        for command in commands {
             template += &format_command_entry(&root, command, width);
         }
         template.push('\n');
@@ -130,6 +98,14 @@ fn apply_grouped_help(root: Command, width: usize) -> Command {
     template += &format!("{style}Global options:{style:#}\n");
     template += "{options}{after-help}";
     root.help_template(template)
+}
+
+/// Returns each topic with the commands that the help lists under it.
+fn group_by_topic(root: &Command) -> Vec<(&'static str, Vec<&Command>)> {
+    // clap lists the subcommands in the order of the variants.
+    let mut commands = root.get_subcommands();
+    let mut take = |count| commands.by_ref().take(count).filter(|it| !it.is_hide_set()).collect();
+    TOPICS.iter().map(|&(topic, count)| (topic, take(count))).collect()
 }
 
 /// Formats a command's name and description, wrapped to `width` with a hanging indent.
@@ -148,17 +124,6 @@ fn format_command_entry(root: &Command, command: &Command, width: usize) -> Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_command_is_in_exactly_one_group() {
-        let root = Cli::command();
-        let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
-        let mut grouped: Vec<&str> =
-            GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-        defined.sort_unstable();
-        grouped.sort_unstable();
-        assert_eq!(grouped, defined);
-    }
 
     #[test]
     fn subcommand_help_refers_to_the_global_options_in_one_line() {

@@ -22,7 +22,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::output::Schema;
 use clap::Parser;
-use group::{CommandFuture, SchemaCollector, subcommands};
+use group::{CommandFuture, SchemaCollector, subcommands, topics};
 
 pub(crate) use group::Dispatch;
 
@@ -45,8 +45,8 @@ pub(crate) struct Cli {
     pub command: Command,
 }
 
-subcommands! {
-    Command {
+topics! {
+    "Keys and values" {
         Get(data::get::GetArgs),
         Put(data::put::PutArgs),
         Delete(data::delete::DeleteArgs),
@@ -55,31 +55,44 @@ subcommands! {
         Touch(data::touch::TouchArgs),
         Ls(data::ls::LsArgs),
         Watch(data::watch::WatchArgs),
+        Edit(data::edit::EditArgs),
+    }
+    "Sets" {
         Sadd(data::sets::SaddArgs),
         Srem(data::sets::SremArgs),
         Smembers(data::sets::SmembersArgs),
+    }
+    "Siblings" {
         #[subcommand]
         Siblings(SiblingsCommand),
         Resolve(data::resolve::ResolveArgs),
-        Edit(data::edit::EditArgs),
-        Locate(cluster::locate::LocateArgs),
+    }
+    "Bulk data and backups" {
         Load(bulk::load::LoadArgs),
         Dump(bulk::dump::DumpArgs),
         #[subcommand]
         Backup(BackupCommand),
-        Bench(bulk::bench::BenchArgs),
+    }
+    "Monitoring" {
         Status(cluster::status::StatusArgs),
-        Events(cluster::events::EventsArgs),
-        Hot(cluster::hot::HotArgs),
-        Clients(cluster::clients::ClientsArgs),
         Check(cluster::check::CheckArgs),
         Doctor(cluster::doctor::DoctorArgs),
+        Events(cluster::events::EventsArgs),
+        Clients(cluster::clients::ClientsArgs),
+        Hot(cluster::hot::HotArgs),
+        #[subcommand]
+        Ring(RingCommand),
+        Locate(cluster::locate::LocateArgs),
+        #[subcommand]
+        Debug(DebugCommand),
+    }
+    "Cluster topology" {
+        #[subcommand]
+        Cluster(ClusterCommand),
         #[subcommand]
         Nodes(NodesCommand),
         #[subcommand]
         Regions(RegionsCommand),
-        #[subcommand]
-        Ring(RingCommand),
         #[subcommand]
         Keyspaces(KeyspacesCommand),
         #[subcommand]
@@ -92,26 +105,27 @@ subcommands! {
         Plan(PlanCommand),
         #[subcommand]
         Ops(OpsCommand),
+    }
+    "Maintenance" {
+        #[subcommand]
+        Repair(RepairCommand),
+        #[subcommand]
+        Hints(HintsCommand),
         #[subcommand]
         Scrub(ScrubCommand),
         LostKeys(maintenance::lost_keys::LostKeysArgs),
         #[subcommand]
-        Hints(HintsCommand),
+        Gc(GcCommand),
         #[subcommand]
         Compact(CompactCommand),
         #[subcommand]
         Certs(CertsCommand),
-        #[subcommand]
-        Repair(RepairCommand),
-        #[subcommand]
-        Gc(GcCommand),
-        #[subcommand]
-        Cluster(ClusterCommand),
-        #[subcommand]
-        Debug(DebugCommand),
+    }
+    "Other" {
+        Bench(bulk::bench::BenchArgs),
+        Schema(schema::SchemaArgs),
         Completions(completions::CompletionsArgs),
         Man(man::ManArgs),
-        Schema(schema::SchemaArgs),
         Version(version::VersionArgs),
         Help(help::HelpArgs),
     }

@@ -2,6 +2,7 @@
 //! names, and informational messages are printed to stderr.
 
 pub(crate) mod names;
+mod pages;
 pub(crate) mod progress;
 mod schema;
 pub(crate) mod screen;
@@ -22,6 +23,7 @@ use std::io::{self, ErrorKind, Write};
 use table::{Table, wrap_text};
 
 pub(crate) use names::Names;
+pub(crate) use pages::PagePrinter;
 pub(crate) use schema::Schema;
 
 /// The top-level JSON object that wraps a command's result with its schema name and cluster
@@ -83,6 +85,29 @@ impl<T> Envelope<T> {
     }
 }
 
+/// How much of a result the selected format shows. A command need not fetch more than that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Text for people, which may omit entries.
+    Summary,
+    /// Text for people, with every entry and column.
+    Wide,
+    /// Exact output for programs.
+    Exact,
+}
+
+impl Detail {
+    pub(crate) fn of(settings: &Settings) -> Self {
+        match settings.format {
+            Format::Table | Format::Raw | Format::Svg => Self::Summary,
+            Format::Wide => Self::Wide,
+            Format::Json | Format::Jsonl | Format::Tsv | Format::Name | Format::Name0 => {
+                Self::Exact
+            }
+        }
+    }
+}
+
 /// The result of a command, with the data needed to render it in any output format.
 pub(crate) struct CommandResult<'a, T> {
     pub envelope: &'a Envelope<T>,
@@ -97,6 +122,23 @@ impl<T: Serialize> CommandResult<'_, T> {
     /// Prints the result in the selected format.
     pub(crate) fn print(&self, settings: &Settings) -> Result<(), Failure> {
         write(&self.render(settings)?)
+    }
+
+    /// Prints the result, with `text` in place of the heading and the table in the formats for people.
+    pub(crate) fn print_as(&self, settings: &Settings, text: &str) -> Result<(), Failure> {
+        if Detail::of(settings) == Detail::Exact {
+            return self.print(settings);
+        }
+        write(text.as_bytes())
+    }
+
+    /// Prints the result, followed by `footer` in the formats for people.
+    pub(crate) fn print_with_footer(
+        &self,
+        settings: &Settings,
+        footer: &str,
+    ) -> Result<(), Failure> {
+        self.print_as(settings, &(render_text(settings, &self.heading, &self.table) + footer))
     }
 
     /// Renders the result in the selected format.
@@ -136,14 +178,19 @@ fn render(
         Format::Tsv => table.render_tsv(),
         Format::Name | Format::Name0 => return names.render(settings),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
-            let heading = match settings.stdout.columns {
-                Some(columns) => wrap_heading(heading, columns),
-                None => heading.to_owned(),
-            };
-            heading + &table.render(settings.format == Format::Wide, settings.stdout)
+            render_text(settings, heading, table)
         }
     };
     Ok(text.into_bytes())
+}
+
+/// Renders a heading and a table for people.
+pub(crate) fn render_text(settings: &Settings, heading: &str, table: &Table) -> String {
+    let heading = match settings.stdout.columns {
+        Some(columns) => wrap_heading(heading, columns),
+        None => heading.to_owned(),
+    };
+    heading + &table.render(settings.format == Format::Wide, settings.stdout)
 }
 
 /// Word-wraps `text` to a width of `columns`. Indented lines are not wrapped, because they contain
@@ -177,6 +224,15 @@ pub(crate) fn print_json(settings: &Settings, value: ErasedValue<'_>) -> Result<
         _ => to_pretty_json(value)?,
     };
     write(text.as_bytes())
+}
+
+/// Prints a result that has no table: `document` in a JSON format, and otherwise `text`.
+pub(crate) fn print_reply(
+    settings: &Settings,
+    document: ErasedValue<'_>,
+    text: &str,
+) -> Result<(), Failure> {
+    if settings.format.is_json() { print_json(settings, document) } else { write(text.as_bytes()) }
 }
 
 /// Writes bytes to stdout. All output must use this function, so that a broken pipe terminates the

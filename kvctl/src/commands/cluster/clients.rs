@@ -1,6 +1,5 @@
 //! `clients`: shows the clients and keys that cause the load.
 
-use crate::args::format::Format;
 use crate::command::{Properties, READ, Run};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
@@ -9,7 +8,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::{Cell, Table};
-use crate::output::{self, CommandResult, Envelope, Schema, warn_incomplete, warn_truncated};
+use crate::output::{CommandResult, Envelope, Schema, warn_incomplete, warn_truncated};
 use clap::Args;
 use proto::traffic::{self, Section};
 use proto::v1::{GetTrafficRequest, TrafficReply};
@@ -146,19 +145,16 @@ impl Run for ClientsArgs {
         );
         let envelope =
             &Envelope::from_view(SCHEMA.name, &view, to_json(report)).with_truncation(is_truncated);
+        let footer = String::from_iter(sections[1..].iter().map(|section| {
+            format!("\n{}:\n{}", section.title, build_table(section).render_aligned(true, false))
+        }));
         CommandResult {
             envelope,
             heading: String::new(),
             table: build_table(&sections[0]),
             names: names.into_iter().collect(),
         }
-        .print(settings)?;
-        if matches!(settings.format, Format::Table | Format::Wide) {
-            for section in &sections[1..] {
-                let table = build_table(section).render_aligned(true, false);
-                output::write(format!("\n{}:\n{table}", section.title).as_bytes())?;
-            }
-        }
+        .print_with_footer(settings, &footer)?;
         if is_truncated {
             warn_truncated(rows);
         }

@@ -2,7 +2,6 @@
 
 use super::check;
 use crate::advice::add_current_flags;
-use crate::args::format::Format;
 use crate::args::rule::{ProductionRule, Rule};
 use crate::args::units::parse_duration;
 use crate::command::{Properties, READ, Run};
@@ -10,7 +9,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{self, Schema};
+use crate::output::{self, Detail, Schema};
 use crate::printable::escape_control_chars;
 use clap::Args;
 use std::time::Duration;
@@ -50,7 +49,7 @@ impl Run for DoctorArgs {
         let rules = select_rules(&self)?;
         let inputs = check::fetch_inputs(connection, &rules).await?;
         let mut results = check::evaluate_rules(&inputs, &rules)?;
-        if !matches!(settings.format, Format::Table | Format::Wide) {
+        if Detail::of(settings) == Detail::Exact {
             return check::print_results(settings, SCHEMA.name, &inputs.view, results);
         }
         // Findings come last, so that they stay on the screen.

@@ -1,8 +1,8 @@
 //! Formats the progress, rate and stalled transfers of an operation.
 
 use crate::advice;
-use crate::args::format::Format;
 use crate::config::Settings;
+use crate::output::Detail;
 use crate::output::table::{Cell, Table, Tone};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
@@ -379,7 +379,7 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
 
 /// Returns whether the output may omit entries.
 fn is_abridged(settings: &Settings) -> bool {
-    matches!(settings.format, Format::Table | Format::Raw)
+    Detail::of(settings) == Detail::Summary
 }
 
 /// Returns the entries to show and, if any are omitted, a note with their number.
@@ -500,6 +500,7 @@ pub(crate) fn describe_transfer(moving: &Moving) -> String {
 pub(crate) mod tests {
     use super::*;
     use crate::args::GlobalArgs;
+    use crate::args::format::Format;
     use proto::v1::LayoutRef;
 
     /// Returns a sample operation that is about half complete and has one stalled transfer.

@@ -20,7 +20,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
 use crate::output::table::{Table, Tone};
-use crate::output::{self, CommandResult, Envelope, Names, Schema};
+use crate::output::{self, CommandResult, Detail, Envelope, Names, Schema};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use clap::Args;
@@ -132,7 +132,7 @@ pub(crate) async fn render(
     connection: &Connection,
     view: &ClusterView,
 ) -> Result<String, Failure> {
-    let is_summary = view.sparse && matches!(settings.format, Format::Table | Format::Wide);
+    let is_summary = view.sparse && Detail::of(settings) != Detail::Exact;
     // Show the status even if the node cannot report which nodes are safe to stop.
     let reply =
         if is_summary { None } else { safety::fetch_node_safety(connection, view).await.ok() };

@@ -3,11 +3,11 @@
 use super::differences;
 use super::nodes::{append_conditions, build_node_table};
 use crate::advice::add_current_flags;
-use crate::args::format::Format;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::connection::views::Freshness;
 use crate::error::Failure;
+use crate::output::render_text;
 use crate::output::table::{Cell, Table, Tone};
 use crate::printable::escape_control_chars;
 use proto::format::share_percent;
@@ -102,8 +102,7 @@ pub(super) fn render_footer(settings: &Settings, view: &ClusterView) -> String {
     if !view.nodes.is_empty() {
         let mut table = build_node_table(settings, view.observed_at_ms, &view.nodes);
         append_conditions(&mut table, &view.nodes);
-        text += "\nunhealthy nodes:\n";
-        text += &table.render(settings.format == Format::Wide, settings.stdout);
+        text += &render_text(settings, "\nunhealthy nodes:\n", &table);
     }
     let hint = |line: &str| format!("{}\n", escape_control_chars(&add_current_flags(line)));
     text.push('\n');

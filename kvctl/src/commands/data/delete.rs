@@ -229,9 +229,6 @@ async fn is_linearizable(settings: &Settings, connection: &Connection) -> Result
 }
 
 fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
-    if !settings.format.is_json() {
-        return Ok(());
-    }
     let answer = KeyAbsent {
         schema: SCHEMA.name,
         key: key::to_json_text(key),
@@ -239,5 +236,5 @@ fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
         keyspace: settings.keyspace.clone(),
         existed: false,
     };
-    output::print_json(settings, &answer)
+    output::print_reply(settings, &answer, "")
 }

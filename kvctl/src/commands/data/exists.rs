@@ -49,18 +49,16 @@ impl Run for ExistsArgs {
         let key = key::parse_one(self.key)?;
         let reply = fetch_metadata(settings, connection, &key, self.r).await?;
         let exists = !reply.siblings.is_empty();
-        if settings.format.is_json() {
-            let answer = ExistsOutput {
-                schema: SCHEMA.name,
-                key: key::to_json_text(&key),
-                key_b64: crate::encoding::to_base64(&key),
-                keyspace: settings.keyspace.clone(),
-                siblings: reply.siblings.len(),
-                coordinator: reply.coordinator,
-                exists,
-            };
-            output::print_json(settings, &answer)?;
-        }
+        let answer = ExistsOutput {
+            schema: SCHEMA.name,
+            key: key::to_json_text(&key),
+            key_b64: crate::encoding::to_base64(&key),
+            keyspace: settings.keyspace.clone(),
+            siblings: reply.siblings.len(),
+            coordinator: reply.coordinator,
+            exists,
+        };
+        output::print_reply(settings, &answer, "")?;
         Ok(if exists { Exit::Ok } else { Exit::NotFound })
     }
 }

@@ -71,10 +71,6 @@ impl Run for IncrArgs {
             ..Default::default()
         };
         let reply = connection.increment(&action, request).await?;
-        if !settings.format.is_json() {
-            output::write(format!("{}\n", reply.number).as_bytes())?;
-            return Ok(Exit::Ok);
-        }
         let answer = IncrOutput {
             schema: SCHEMA.name,
             key: key::to_json_text(&key),
@@ -84,7 +80,7 @@ impl Run for IncrArgs {
             context: context::to_text(&reply.context),
             revision: (reply.revision > 0).then(|| reply.revision.to_string()),
         };
-        output::print_json(settings, &answer)?;
+        output::print_reply(settings, &answer, &format!("{}\n", reply.number))?;
         Ok(Exit::Ok)
     }
 }

@@ -2,7 +2,6 @@
 //! order.
 
 use super::scan::{Listing, PAGE, ScanFilter};
-use crate::args::format::Format;
 use crate::command::{Properties, READ_KEYS, Run};
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -10,7 +9,7 @@ use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table};
-use crate::output::{self, CommandResult, Envelope, Schema};
+use crate::output::{self, CommandResult, Envelope, PagePrinter, Schema};
 use crate::time::format_rfc3339;
 use crate::{context, key, value};
 use clap::Args;
@@ -20,9 +19,6 @@ use serde::Serialize;
 use std::ffi::OsString;
 
 const SCHEMA: Schema = Schema::enveloped::<Vec<ListedKey>>("kvctl.ls/v1");
-
-/// The text that follows the last key in JSON output.
-const JSON_END: &[u8] = b"\n  ]\n}\n";
 
 /// The default number of keys in a table on a terminal.
 const TABLE_ROWS: u32 = 100;
@@ -144,9 +140,9 @@ async fn print_all(
     listing: &mut Listing<'_>,
     args: &LsArgs,
 ) -> Result<(), Failure> {
-    let mut printed = 0;
+    let (mut printer, mut printed) = (PagePrinter::new(settings), 0);
     loop {
-        match print_next_page(settings, listing, args, printed).await {
+        match print_next_page(settings, listing, args, &mut printer).await {
             Ok(Some(keys)) => printed += keys,
             Ok(None) => break,
             Err(failure) if printed == 0 || failure.exit == Exit::BrokenPipe => {
@@ -158,46 +154,22 @@ async fn print_all(
             }
         }
     }
-
-    if printed == 0 {
-        output::write(&render(settings, &[], args, false)?)
-    } else if settings.format == Format::Json {
-        output::write(JSON_END)
-    } else {
-        Ok(())
-    }
+    printer.finish(&render(settings, &[], args, false)?)
 }
 
-/// Prints the page that follows the first `printed` keys. Returns its number of keys, or `None` at the
-/// end of the listing.
+/// Prints the next page. Returns its number of keys, or `None` at the end of the listing.
 async fn print_next_page(
     settings: &Settings,
     listing: &mut Listing<'_>,
     args: &LsArgs,
-    printed: usize,
+    printer: &mut PagePrinter,
 ) -> Result<Option<usize>, Failure> {
     let Some(page) = listing.next_page(PAGE).await? else { return Ok(None) };
     verify_checksums(&page, args)?;
     if !page.is_empty() {
-        let text = render(settings, &page, args, false)?;
-        let (head, rows) = split_page(&text, settings.format);
-        let separator: &[u8] = if settings.format == Format::Json { b"," } else { b"" };
-        output::write(&[if printed == 0 { head } else { separator }, rows].concat())?;
+        printer.print(&render(settings, &page, args, false)?)?;
     }
     Ok(Some(page.len()))
-}
-
-/// Splits a rendered page into the text that precedes its first key, and the text of its keys.
-fn split_page(text: &[u8], format: Format) -> (&[u8], &[u8]) {
-    let find = |wanted: u8| text.iter().position(|byte| *byte == wanted);
-    let (text, head_end) = match format {
-        Format::Jsonl | Format::Name | Format::Name0 => (text, None),
-        Format::Json => (text.strip_suffix(JSON_END).unwrap_or(text), find(b'[')),
-        Format::Table | Format::Wide | Format::Tsv | Format::Raw | Format::Svg => {
-            (text, find(b'\n'))
-        }
-    };
-    text.split_at(head_end.map_or(0, |index| index + 1))
 }
 
 fn verify_checksums(items: &[ScanItem], args: &LsArgs) -> Result<(), Failure> {

@@ -1,6 +1,5 @@
 //! Prints one operation with its transfers, or a table of operations.
 
-use crate::args::format::Format;
 use crate::commands::cluster::op_view::{self, OpJson};
 use crate::config::Settings;
 use crate::error::Failure;
@@ -15,40 +14,39 @@ use std::time::Duration;
 
 pub(super) const SCHEMA: Schema = Schema::enveloped::<OpJson>("kvctl.ops.show/v1");
 
-/// Prints the details of an admin operation in the selected output format.
+/// Prints the details of an operation.
 pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
-    if settings.format == Format::Tsv {
-        return output::write(
-            build_op_table(settings, std::slice::from_ref(op)).render_tsv().as_bytes(),
-        );
+    let mut text = op_view::format_heading(settings, op, now_ms());
+    if !op.pairs.is_empty() {
+        let (table, note) = op_view::build_transfer_table(settings, op);
+        text = output::render_text(settings, &text, &table);
+        text.extend(note.map(|note| note + "\n"));
     }
-    let heading = op_view::format_heading(settings, op, now_ms());
-    let is_text = matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
-    if op.pairs.is_empty() && is_text {
-        return output::write(heading.as_bytes());
-    }
-    let (table, note) = op_view::build_transfer_table(settings, op);
-    let answer = CommandResult {
-        envelope: &Envelope::from_view(SCHEMA.name, view, OpJson::from_proto(op)),
-        heading,
-        table,
-        names: Names::one(op.id.clone()),
-    };
-    answer.print(settings)?;
-    note.map_or(Ok(()), |note| output::write(format!("{note}\n").as_bytes()))
+    print_op_as(settings, view, op, &text)
 }
 
-/// Prints a newly started operation when the command does not wait for completion. In
-/// human-readable formats, only the operation ID is printed.
+/// Prints an operation for which the command does not wait. People get only its ID.
 pub(crate) fn print_started_op(
     settings: &Settings,
     view: &ClusterView,
     op: &Op,
 ) -> Result<(), Failure> {
-    match settings.format {
-        Format::Json | Format::Jsonl | Format::Tsv | Format::Name0 => print_op(settings, view, op),
-        _ => output::write(format!("{}\n", op.id).as_bytes()),
-    }
+    print_op_as(settings, view, op, &format!("{}\n", op.id))
+}
+
+fn print_op_as(
+    settings: &Settings,
+    view: &ClusterView,
+    op: &Op,
+    text: &str,
+) -> Result<(), Failure> {
+    let result = CommandResult {
+        envelope: &Envelope::from_view(SCHEMA.name, view, OpJson::from_proto(op)),
+        heading: String::new(),
+        table: build_op_table(settings, std::slice::from_ref(op)),
+        names: Names::one(op.id.clone()),
+    };
+    result.print_as(settings, text)
 }
 
 /// Builds a table with one row per operation.

@@ -5,7 +5,6 @@ use super::plan_view;
 use super::propose::{self, CHANGE_SCHEMAS};
 use crate::advice;
 use crate::args::ApplyOptions;
-use crate::args::format::Format;
 use crate::change::Change;
 use crate::command::{CHANGE, Properties, READ, Run, TEXT_ONLY, TEXT_OR_JSON};
 use crate::commands::cluster::ring;
@@ -14,7 +13,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{self, ClusterName, CommandResult, Envelope, Schema, print_note};
+use crate::output::{self, ClusterName, CommandResult, Detail, Envelope, Schema, print_note};
 use crate::plan_file::{self, Plan, SCHEMA, SavedPlan};
 use crate::topology::{self, Difference, Topology};
 use clap::Args;
@@ -225,13 +224,10 @@ impl Run for DiffPlanArgs {
             table,
             names: found.iter().map(|difference| difference.description.clone()).collect(),
         };
-        let is_human_readable =
-            matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
-        match found.is_empty() && is_human_readable {
-            true => {
-                print_note(settings, &format!("cluster {} matches the topology file", view.name))
-            }
-            false => answer.print(settings)?,
+        if found.is_empty() && Detail::of(settings) != Detail::Exact {
+            print_note(settings, &format!("cluster {} matches the topology file", view.name));
+        } else {
+            answer.print(settings)?;
         }
         Ok(if exit_code && !found.is_empty() { Exit::NegativeResult } else { Exit::Ok })
     }
@@ -310,10 +306,8 @@ impl Run for DiscardPlanArgs {
                 Some(name)
             }
         };
-        if settings.format.is_json() {
-            let result = DiscardResult { file: file.display().to_string(), plan };
-            output::print_json(settings, &Envelope::without_cluster(DISCARD_SCHEMA.name, result))?;
-        }
+        let result = DiscardResult { file: file.display().to_string(), plan };
+        output::print_reply(settings, &Envelope::without_cluster(DISCARD_SCHEMA.name, result), "")?;
         Ok(Exit::Ok)
     }
 }

@@ -1,11 +1,10 @@
 //! Prints plans and the differences between two plans.
 
 use crate::advice;
-use crate::args::format::Format;
 use crate::config::{Settings, StreamProperties};
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, Envelope, print_json};
+use crate::output::{CommandResult, Detail, Envelope};
 use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::escape_control_chars;
 use proto::format::share_percent;
@@ -35,21 +34,15 @@ pub(crate) fn print(
     cluster: &str,
 ) -> Result<(), Failure> {
     let plan = envelope.data;
-    match settings.format {
-        Format::Json | Format::Jsonl => print_json(settings, envelope),
-        Format::Tsv => {
-            let summary = plan.to_proto_summary();
-            let nodes: Vec<&PlanNode> = summary.nodes.iter().collect();
-            output::write(build_node_table(settings, &nodes).render_tsv().as_bytes())
-        }
-        Format::Name | Format::Name0 if plan.digest.is_empty() => Ok(()), // an empty plan has no name
-        Format::Name | Format::Name0 => {
-            output::write(&output::Names::one(plan.short_name().to_owned()).render(settings)?)
-        }
-        Format::Table | Format::Wide | Format::Raw | Format::Svg => {
-            output::write(render(settings, plan, cluster, settings.stdout).as_bytes())
-        }
-    }
+    let summary = plan.to_proto_summary();
+    let name = (!plan.digest.is_empty()).then(|| plan.short_name().to_owned()); // none if empty
+    let result = CommandResult {
+        envelope,
+        heading: String::new(),
+        table: build_node_table(settings, &Vec::from_iter(&summary.nodes)),
+        names: name.into_iter().collect(),
+    };
+    result.print_as(settings, &render(settings, plan, cluster, settings.stdout))
 }
 
 /// Renders a plan as human-readable text.
@@ -86,7 +79,7 @@ pub(crate) fn render(
     for loss in losses(&summary) {
         text += &format!("  {}\n", marked(&format!("{alarm} {loss}"), Tone::Alarm));
     }
-    if changes_only_quorums(&summary) && settings.format != Format::Wide {
+    if changes_only_quorums(&summary) && Detail::of(settings) != Detail::Wide {
         return text;
     }
     text + &render_zones(settings, &summary, stream) + &render_nodes(settings, &summary, stream)
@@ -128,7 +121,7 @@ pub(crate) fn describe_differences(previous: &Plan, current: &Plan) -> Vec<Strin
 }
 
 fn render_zones(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) -> String {
-    let (wide, rows) = (settings.format == Format::Wide, zone_rows(plan, settings.ascii));
+    let (wide, rows) = (Detail::of(settings) == Detail::Wide, zone_rows(plan, settings.ascii));
     if rows.is_empty() {
         return String::new();
     }
@@ -146,7 +139,7 @@ fn format_omitted_rows(count: usize) -> String {
 }
 
 fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) -> String {
-    let wide = settings.format == Format::Wide;
+    let wide = Detail::of(settings) == Detail::Wide;
     let nodes: Vec<&PlanNode> = match wide {
         true => plan.nodes.iter().collect(),
         false => nodes_by_change(plan).into_iter().take(NODES_SHOWN).collect(),

@@ -10,7 +10,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{Envelope, Schema, print_json, print_note};
+use crate::output::{Envelope, Schema, print_note, print_reply};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use proto::format::counted;
@@ -59,11 +59,9 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
     drop(live);
     print_note(settings, &format!("deleted {} under {PREFIX}", counted(deleted, "key")));
     let incomplete = scan.incomplete_error("listing");
-    if settings.format.is_json() {
-        let keyspace = settings.keyspace.clone();
-        let result = CleanResult { keyspace, deleted, complete: incomplete.is_none() };
-        print_json(settings, &Envelope::without_cluster(SCHEMA.name, result))?;
-    }
+    let keyspace = settings.keyspace.clone();
+    let result = CleanResult { keyspace, deleted, complete: incomplete.is_none() };
+    print_reply(settings, &Envelope::without_cluster(SCHEMA.name, result), "")?;
     incomplete
         .map_or(Ok(Exit::Ok), |it| Err(it.state("keys that the listing missed were not deleted")))
 }

@@ -168,9 +168,6 @@ impl SetChange<'_> {
     /// Prints the number of processed members if the output format is JSON. Prints nothing in other
     /// formats.
     fn report(&self, members: usize) -> Result<(), Failure> {
-        if !self.settings.format.is_json() {
-            return Ok(());
-        }
         let schema = match self.action {
             SetAction::Add { .. } => ADD_SCHEMA.name,
             SetAction::Remove => REMOVE_SCHEMA.name,
@@ -182,7 +179,7 @@ impl SetChange<'_> {
             keyspace: self.settings.keyspace.clone(),
             members,
         };
-        output::print_json(self.settings, &changed)
+        output::print_reply(self.settings, &changed, "")
     }
 }
 
