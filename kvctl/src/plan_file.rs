@@ -27,6 +27,9 @@ pub(crate) struct Plan {
     /// The operation ID. Always null, because an operation is created only when the plan is
     /// applied.
     pub op: Option<String>,
+    /// Whether the command changed the cluster. Always false, because the plan was not applied.
+    #[serde(default)]
+    pub changed: bool,
     pub digest: String,
     pub base: BaseLayout,
     pub changes: Vec<Change>,
@@ -60,6 +63,7 @@ pub(crate) struct Plan {
     pub min_live_copies: u32,
     pub min_live_copies_now: u32,
     pub disk_peak_ratio: f64,
+    /// Whether the replicas of every partition span the required number of zones afterwards.
     pub zones_distinct: bool,
     pub spread: u32,
     pub fullest_ratio: f64,
@@ -202,6 +206,7 @@ impl Plan {
         natural::sort_by_name(&mut nodes, |node| &node.name);
         Ok(Self {
             op: None,
+            changed: false,
             digest: hex(&plan.digest),
             base: plan.base.as_ref().map(BaseLayout::from_wire).unwrap_or_default(),
             changes,

@@ -14,7 +14,7 @@ mod settings;
 mod values;
 
 pub(crate) use dev::{DEV_DEFAULT_DIR, DEV_NODES_MAX};
-pub use dev::{DevClusterFlags, DevCommand, DevFlags};
+pub use dev::{DevClusterFlags, DevCommand, DevFlags, DevOutput};
 pub use error::ConfigError;
 pub use flags::{
     CertsCommand, CertsFlags, Cli, Command, ConfigCommand, ForkFlags, SalvageFlags, TokenCommand,

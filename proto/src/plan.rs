@@ -3,6 +3,8 @@
 
 mod keyspaces;
 
+pub use keyspaces::describe_staleness;
+
 use crate::format::{counted, share_percent, size};
 use crate::v1::{Plan, PlanLoss, PlanNode};
 use crate::{duration, sort};
@@ -24,8 +26,11 @@ pub fn format_limit(limit: u32) -> String {
 /// output line.
 pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
     let mut facts = keyspaces::describe_quorums(&plan.keyspaces);
-    facts.push(("moves", moves(plan)));
-    if !changes_only_quorums(plan) {
+    let changes_placement = !keeps_placement(plan);
+    if changes_placement {
+        facts.push(("moves", moves(plan)));
+    }
+    if changes_placement || loses_data(plan) {
         facts.push(("safety", safety(plan)));
     }
     if plan.partition_bits_before != plan.partition_bits_after {
@@ -36,26 +41,15 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
             format!("{} partitions; this moves no data", becomes(&before, &after, ascii)),
         ));
     }
-    if plan.transitions > 0 {
-        let count = counted(plan.transitions, "partition");
-        facts.push((
-            "quorum",
-            format!("replicas or quorums change for {count} across all keyspaces"),
-        ));
-    }
     for transfer in &plan.region_transfers {
         let link = format!("{} {} {}", transfer.from, if ascii { "->" } else { "→" }, transfer.to);
         facts.push(("WAN", format!("{link}: {}", size(transfer.bytes))));
     }
-    if plan.seconds > 0 {
-        let time = duration::format_seconds(plan.seconds);
-        let rate = match plan.bytes_moved {
-            0 => String::new(),
-            _ => format!(" at {}/s", size(plan.bytes_per_second)),
-        };
-        facts.push(("time", format!("about {time}{rate}")));
+    if plan.seconds > 0 && plan.bytes_moved > 0 && plan.bytes_per_second > 0 {
+        let (time, rate) = (duration::format_seconds(plan.seconds), size(plan.bytes_per_second));
+        facts.push(("time", format!("about {time} at {rate}/s")));
     }
-    if plan.fullest_ratio_next > 0.0 {
+    if changes_placement && plan.fullest_ratio_next > 0.0 {
         let (spread, next) = (plan.spread, plan.spread + 1);
         let (now, then) = (plan.fullest_ratio, plan.fullest_ratio_next);
         let words = format!(
@@ -68,19 +62,22 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
     facts
 }
 
-/// Returns whether a plan changes quorum settings but leaves every node and replica as it is, so
-/// that figures about placement and disk usage are irrelevant.
-pub fn changes_only_quorums(plan: &Plan) -> bool {
-    let is_unchanged = |node: &PlanNode| {
-        (node.copies, node.weight, &node.zone)
-            == (node.copies_after, node.weight_after, &node.zone_after)
-    };
-    !plan.keyspaces.is_empty()
-        && plan.keyspaces.iter().all(|keyspace| keyspace.partitions_losing_copies == 0)
+/// Returns whether a plan leaves every node and replica as it is, so that figures about placement
+/// and disk usage are irrelevant.
+pub fn keeps_placement(plan: &Plan) -> bool {
+    plan.keyspaces.iter().all(|keyspace| keyspace.partitions_losing_copies == 0)
         && plan.copies_moved == 0
-        && plan.forces.is_empty()
-        && plan.zones_distinct
-        && plan.nodes.iter().all(is_unchanged)
+        && !plan.nodes.iter().any(is_changed)
+}
+
+fn is_changed(node: &PlanNode) -> bool {
+    node.copies_in > 0
+        || (node.copies, node.weight, &node.zone)
+            != (node.copies_after, node.weight_after, &node.zone_after)
+}
+
+fn loses_data(plan: &Plan) -> bool {
+    !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS)
 }
 
 /// Describes how much data a plan moves.
@@ -101,9 +98,8 @@ pub fn moves(plan: &Plan) -> String {
 /// peak disk usage.
 pub fn safety(plan: &Plan) -> String {
     let (least, now) = (plan.min_live_copies, plan.min_live_copies_now);
-    let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
     let live = match keyspaces::describe_lost_replicas(&plan.keyspaces) {
-        _ if loses => "data would be LOST, see below".to_owned(),
+        _ if loses_data(plan) => "data would be LOST, see below".to_owned(),
         Some(description) => description,
         // A plan file from an earlier release has only the minimum over all keyspaces.
         None if least < now => keyspaces::describe_lower_minimum(now, least),
@@ -115,16 +111,15 @@ pub fn safety(plan: &Plan) -> String {
         zones.into_iter().filter(|zone| !zone.is_empty()).take(plan.spread as usize).count()
     };
     let (before, after) = (zones(|node| &node.zone), zones(|node| &node.zone_after));
-    let zones = match (plan.zones_distinct, plan.spread) {
-        (false, _) => "; replicas span FEWER ZONES than required".to_owned(),
-        (true, _) if after < before => {
-            format!("; replicas span {} instead of {before}", counted(after as u64, "zone"))
-        }
-        (true, 0 | 1) => String::new(),
-        (true, _) => "; zones stay distinct".to_owned(),
+    let zones = if !plan.zones_distinct {
+        "; replicas span FEWER ZONES than required".to_owned()
+    } else if after < before {
+        format!("; the nodes will span only {}", counted(after as u64, "zone"))
+    } else {
+        String::new()
     };
     let disk = match plan.disk_peak_ratio {
-        peak if peak > 0.0 => format!("; peak disk {:.0}%", peak * 100.0),
+        peak if peak > 0.0 && plan.bytes_moved > 0 => format!("; peak disk {:.0}%", peak * 100.0),
         _ => String::new(),
     };
     live + &zones + &disk
@@ -150,10 +145,10 @@ pub fn losses(plan: &Plan) -> Vec<String> {
     plan.losses.iter().map(line).collect()
 }
 
-/// Returns the nodes in a plan, sorted by the number of partition replicas gained or lost, largest
-/// change first.
+/// Returns the nodes that a plan changes, sorted by the number of partition replicas gained or lost,
+/// largest change first.
 pub fn nodes_by_change(plan: &Plan) -> Vec<&PlanNode> {
-    let mut nodes: Vec<&PlanNode> = plan.nodes.iter().collect();
+    let mut nodes = Vec::from_iter(plan.nodes.iter().filter(|node| is_changed(node)));
     sort::by_key(&mut nodes, |node| Reverse(node.copies.abs_diff(node.copies_after)));
     nodes
 }
@@ -177,9 +172,10 @@ pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
 
 /// Summarizes a plan by zone, with the largest change first. The columns are the zone (preceded by
 /// its region, if named), its node count, its share of the ring, its replica count, its projected
-/// data size, and the highest known disk usage. Returns no rows if the plan has few nodes.
+/// data size, and the highest known disk usage. Returns no rows if the plan has few nodes, or
+/// keeps their placement.
 pub fn zone_rows(plan: &Plan, ascii: bool) -> Vec<[String; 6]> {
-    if plan.nodes.len() <= SUMMARIZED_ABOVE_NODES {
+    if plan.nodes.len() <= SUMMARIZED_ABOVE_NODES || keeps_placement(plan) {
         return Vec::new();
     }
     let mut zones: BTreeMap<(&str, &str), ([u32; 2], PlanNode)> = BTreeMap::new();

@@ -99,7 +99,7 @@ pub fn try_request_plan(
     client: &Client,
     changes: Vec<Change>,
 ) -> Result<Plan, tonic::Status> {
-    let request = MakePlanRequest { changes };
+    let request = MakePlanRequest { changes, bytes_per_second: None };
     cluster.block_on(async { client.admin().make_plan(request).await }).map(|it| it.into_inner())
 }
 
@@ -127,6 +127,7 @@ pub fn try_apply_plan_with_op_id(
         op_id: op_id.into(),
         by: "test".into(),
         force: force.iter().map(|force| (*force).to_owned()).collect(),
+        bytes_per_second: None,
     };
     cluster.block_on(async { client.admin().apply_plan(request).await }).map(|it| it.into_inner())
 }

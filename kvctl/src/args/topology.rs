@@ -1,13 +1,13 @@
 //! The arguments that the commands for cluster changes share.
 
-use super::ModeArg;
-use super::units::parse_duration;
+use super::units::{parse_duration, parse_rate};
+use super::{ModeArg, RegionOptions};
 use clap::Args;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// Flags that control how a plan is applied.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, PartialEq, Args)]
 #[command(next_help_heading = "Plan")]
 #[group(id = "apply_flags")]
 pub(crate) struct ApplyOptions {
@@ -22,6 +22,10 @@ pub(crate) struct ApplyOptions {
     /// name, kvctl waits for the existing operation instead of starting another
     #[arg(long, value_name = "NAME", value_parser = parse_op_id)]
     pub op_id: Option<String>,
+    /// Maximum rate at which each node receives data, such as 60MiB/s, or `none`. It applies until
+    /// all operations have finished
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    pub throttle: Option<u64>,
     /// Print the operation ID and return without waiting for completion
     #[arg(long)]
     pub no_wait: bool,
@@ -29,6 +33,19 @@ pub(crate) struct ApplyOptions {
     /// running
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     pub stall_timeout: Duration,
+}
+
+impl Default for ApplyOptions {
+    fn default() -> Self {
+        Self {
+            dry_run: false,
+            force: Vec::new(),
+            op_id: None,
+            throttle: None,
+            no_wait: false,
+            stall_timeout: Duration::from_mins(5),
+        }
+    }
 }
 
 /// Flags for a change that can be combined with a saved plan.
@@ -59,23 +76,21 @@ pub(crate) struct QuorumOverrides {
     pub mode: Option<ModeArg>,
 }
 
-/// The flags of `quorum set`. At least one flag must be specified.
-#[derive(Clone, Copy, Debug, Default, Args)]
-#[group(required = true, multiple = true)]
-pub(crate) struct QuorumFlags {
-    /// Number of replicas of each key
-    #[arg(long, value_name = "N")]
-    pub n: Option<u32>,
-    /// Number of replicas that must respond to a get
-    #[arg(long, value_name = "N")]
-    pub r: Option<u32>,
-    /// Number of replicas that must persist a put
-    #[arg(long, value_name = "N")]
-    pub w: Option<u32>,
-    /// Consistency mode of the keyspace. Only sloppy mode counts fallback nodes toward the write
-    /// quorum
-    #[arg(long, value_enum, value_name = "MODE")]
-    pub mode: Option<ModeArg>,
+impl QuorumOverrides {
+    pub(crate) const ARG_IDS: [&str; 4] = ["n", "r", "w", "mode"];
+}
+
+/// The flags that change how a keyspace is replicated.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ReplicationOptions {
+    #[command(flatten)]
+    pub quorum: QuorumOverrides,
+    #[command(flatten)]
+    pub placement: RegionOptions,
+}
+
+impl ReplicationOptions {
+    pub(crate) const ARG_IDS: [&str; 5] = ["n", "r", "w", "mode", "regions"];
 }
 
 fn parse_op_id(text: &str) -> Result<String, String> {

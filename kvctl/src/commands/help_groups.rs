@@ -145,7 +145,7 @@ mod tests {
                 assert!(list.lines().all(|line| line.chars().count() <= width), "{list}");
                 assert!(options.contains("--endpoint") && options.contains("\nExamples:\n"));
                 let unwrapped = list.split_whitespace().collect::<Vec<_>>().join(" ");
-                for command in root.get_subcommands() {
+                for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
                     let entry = format!("{} {}", command.get_name(), command.get_about().unwrap());
                     assert!(unwrapped.contains(&entry), "{entry} is missing from:\n{list}");
                 }

@@ -99,7 +99,7 @@ topics! {
         Redis(RedisCommand),
         #[subcommand]
         Quorum(QuorumCommand),
-        Rebalance(topology::rebalance::RebalanceArgs),
+        Rebalance(topology::rebalance::RebalanceCommand),
         Apply(topology::apply::ApplyArgs),
         #[subcommand]
         Plan(PlanCommand),
@@ -213,8 +213,8 @@ subcommands! {
     /// Show or change a keyspace's replication settings (N, R and W)
     QuorumCommand {
         Show(topology::quorum::ShowQuorumArgs),
-        Explain(topology::explain::ExplainQuorumArgs),
         Set(topology::quorum::SetQuorumArgs),
+        Explain(topology::quorum::ExplainQuorumArgs),
         WhatIf(topology::quorum::WhatIfArgs),
     }
 }
@@ -237,9 +237,9 @@ subcommands! {
         List(topology::ops::ListOpsArgs),
         Show(topology::ops::ShowOpArgs),
         Wait(topology::ops::WaitOpArgs),
-        Pause(topology::ops::PauseOpArgs),
-        Resume(topology::ops::ResumeOpArgs),
-        Throttle(topology::ops::ThrottleOpArgs),
+        Pause(topology::ops::PauseArgs),
+        Resume(topology::ops::ResumeArgs),
+        Throttle(topology::ops::ThrottleArgs),
         Cancel(topology::ops::CancelOpArgs),
     }
 }

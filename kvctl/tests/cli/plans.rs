@@ -650,9 +650,9 @@ billing   3  2  3  strict  0/4        1/4        0              0              s
     assert_eq!(as_utf8(&show.stdout), expected);
     let tried = run_kvctl(&node.address, &["quorum", "what-if", "-k", "billing", "--w", "2"]);
     assert_exit(&tried, 0);
-    assert!(as_utf8(&tried.stdout).starts_with(
-        "W3 strict → W2 strict   gets failing now 0/4 → 0/4   puts failing now 1/4 → 0/4   "
-    ));
+    let rows = as_utf8(&tried.stdout).lines().skip(1);
+    let rows = rows.map(|row| Vec::from_iter(row.split_whitespace().take(7)).join(" "));
+    assert_eq!(Vec::from_iter(rows), ["now 3 2 3 strict 0/4 1/4", "then 3 2 2 strict 0/4 0/4"]);
     let tried = run_kvctl(&node.address, &["quorum", "what-if", "--w", "2", "-o", "json"]);
     let response = parse_json(&tried.stdout);
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use super::error::ConfigError;
 use super::redis::DevRedisFlags;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -54,6 +54,9 @@ pub enum DevCommand {
         /// Region of the node. Default: the first region.
         #[arg(long)]
         region: Option<String>,
+        /// Output format.
+        #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t)]
+        output: DevOutput,
     },
     /// Crash a node with SIGKILL.
     Kill {
@@ -75,6 +78,16 @@ pub enum DevCommand {
         override_usage = "kvd dev stop [OPTIONS]\n       To stop one node, run: kvd dev kill NODE"
     )]
     Stop,
+}
+
+/// The output format of `kvd dev add`.
+#[derive(Clone, Copy, Debug, Default, ValueEnum, Serialize, Deserialize)]
+pub enum DevOutput {
+    /// The command that adds the node to the cluster.
+    #[default]
+    Text,
+    /// An object with the node's name, address, endpoint, zone and region, and that command.
+    Json,
 }
 
 /// The flags for starting a local cluster.

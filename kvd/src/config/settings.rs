@@ -124,7 +124,7 @@ settings! {
     #[arg(env = "KVD_SCRUB_MIB_PER_SECOND", value_name = "MIB")]
     scrub_mib_per_second: Bounded<1, 65_536> = "64";
     /// Maximum rate at which this node fetches data during rebalancing, in MiB per second. The node
-    /// lowers the rate while client latency is high. `kvctl ops throttle` overrides this setting on
+    /// lowers the rate while client latency is high. `kvctl rebalance throttle` overrides this setting on
     /// all nodes.
     #[arg(env = "KVD_TRANSFER_MIB_PER_SECOND", value_name = "MIB")]
     transfer_mib_per_second: Bounded<1, 65_536> = "64";

@@ -24,7 +24,19 @@ pub(super) fn format_command(dir: &Path, args: &str) -> String {
 pub(super) fn format_join_command(node: &Node) -> String {
     let Node { name, advertise, zone, region, .. } = node;
     let command = format!("kvctl nodes add {name}={advertise} --zone {zone}");
-    if region.is_empty() { command + "\n" } else { format!("{command} --region {region}\n") }
+    if region.is_empty() { command } else { format!("{command} --region {region}") }
+}
+
+pub(super) fn format_node_json(node: &Node) -> String {
+    let document = serde_json::json!({
+        "name": node.name,
+        "address": node.advertise,
+        "endpoint": node.listen,
+        "zone": node.zone,
+        "region": (!node.region.is_empty()).then_some(&node.region),
+        "command": format_join_command(node),
+    });
+    format!("{document:#}\n")
 }
 
 /// Returns the shell commands that point kvctl and kvtop at the cluster.

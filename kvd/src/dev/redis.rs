@@ -143,7 +143,10 @@ fn list_initial_changes(layout: &LayoutView, flags: &DevRedisFlags) -> Vec<Chang
 
 async fn apply_changes(client: &Client, changes: Vec<ChangeKind>) -> anyhow::Result<()> {
     let changes: Vec<Change> = changes.into_iter().map(|it| Change { change: Some(it) }).collect();
-    let plan = client.admin().make_plan(MakePlanRequest { changes: changes.clone() }).await?;
+    let plan = client
+        .admin()
+        .make_plan(MakePlanRequest { changes: changes.clone(), bytes_per_second: None })
+        .await?;
     let (digest, by) = (plan.into_inner().digest, "kvd dev".into());
     client
         .admin()

@@ -5,7 +5,7 @@ use super::nodes::{Nodes, POLL_INTERVAL, find_newest};
 use super::process::describe_exit;
 use super::settings::Role;
 use super::{detach, output, readiness};
-use crate::config::{DEV_NODES_MAX, DevClusterFlags, DevCommand};
+use crate::config::{DEV_NODES_MAX, DevClusterFlags, DevCommand, DevOutput};
 use anyhow::{bail, ensure};
 use kvd_runtime::clock;
 use kvd_runtime::stderr::print_line;
@@ -86,7 +86,7 @@ async fn supervise(nodes: &mut Nodes, control: &Control, is_detached: bool) -> a
                 nodes.refresh().await;
                 Ok(Reply::from_output(output::format_status(nodes)))
             }
-            Some(DevCommand::Add { region }) => add(nodes, region.as_deref()).await,
+            Some(DevCommand::Add { region, output }) => add(nodes, region.as_deref(), output).await,
             Some(DevCommand::Kill { node }) => kill(nodes, &node).await,
             Some(DevCommand::Start { node }) => start(nodes, &node).await,
         };
@@ -121,7 +121,7 @@ async fn report_exit(nodes: &mut Nodes, index: usize, status: ExitStatus) {
     print_line(&format!("{} {}. {advice}", node.name, describe_exit(status)));
 }
 
-async fn add(nodes: &mut Nodes, region: Option<&str>) -> anyhow::Result<Reply> {
+async fn add(nodes: &mut Nodes, region: Option<&str>, format: DevOutput) -> anyhow::Result<Reply> {
     let count = nodes.settings.nodes.iter().filter(|node| node.role != Role::Removed).count();
     ensure!(
         count < usize::from(DEV_NODES_MAX),
@@ -131,9 +131,12 @@ async fn add(nodes: &mut Nodes, region: Option<&str>) -> anyhow::Result<Reply> {
     let node = nodes.settings.plan_node(&nodes.dir, region)?;
     let index = nodes.insert(node.clone())?;
     readiness::start_node(nodes, index).await?;
-    Ok(Reply {
-        message: Some(format!("started {}; to add it to the cluster, run:", node.name)),
-        output: output::format_join_command(&node),
+    Ok(match format {
+        DevOutput::Text => Reply {
+            message: Some(format!("started {}; to add it to the cluster, run:", node.name)),
+            output: output::format_join_command(&node) + "\n",
+        },
+        DevOutput::Json => Reply::from_output(output::format_node_json(&node)),
     })
 }
 

@@ -46,7 +46,7 @@ fn wrap_change(kind: ChangeKind) -> Change {
 }
 
 async fn make_plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status> {
-    call_with_timeout(client, MakePlanRequest { changes }).await
+    call_with_timeout(client, MakePlanRequest { changes, bytes_per_second: None }).await
 }
 
 /// Applies a plan. The operation is given a client-generated name, so that the user can look it up
@@ -64,6 +64,7 @@ async fn apply_plan(client: &Client, accepted: Plan) -> AdminResponse {
         op_id: name.clone(),
         by: operator_name(),
         force: accepted.forces,
+        bytes_per_second: None,
     };
     let status = match call_with_timeout(client, request).await {
         Ok(op) => return AdminResponse::Done(format_started_message(&op)),

@@ -261,7 +261,7 @@ declare_kinds! {
     HotKey("HOT_KEY", DEGRADED, NODE, NO_EFFECT, Alert::Lasting) {
         meaning: "One key or key group accounts for most requests on a busy node. Adding nodes \
                   does not help.",
-        remedy: "Find it with `kvctl hot`. Split it, or cache it in the application.",
+        remedy: "Find it with `kvctl clients`. Split it, or cache it in the application.",
         page: "guides/key-groups.md#size-your-groups",
     }
     NodeStateUnknown("NODE_STATE_UNKNOWN", UNKNOWN, NODE, COUNTS_AS_STOPPED, Alert::None) {

@@ -101,7 +101,7 @@ pub(crate) fn choose(kind: Kind, subjects: &[String], evidence: &Evidence<'_>) -
             let command = format!("kvctl keyspaces set {first} --size-max SIZE");
             make_remedy(Reconfigure, "delete keys, or raise the limit", &command)
         }
-        Kind::HotKey => inspect("kvctl hot"),
+        Kind::HotKey => inspect(&format!("kvctl clients --node {first}")),
         Kind::NodeStateUnknown => {
             make_remedy(Wait, "wait a few seconds, or connect to another node", "")
         }

@@ -12,7 +12,7 @@ pub(super) fn describe_quorums(keyspaces: &[PlanKeyspace]) -> Vec<(&'static str,
         let (before, after) = (keyspace.quorum?, keyspace.quorum_after?);
         let is_same = describe_staleness(&before, "") == describe_staleness(&after, "");
         Some([
-            ("reads", describe_staleness(&after, if is_same { "still" } else { "now" })),
+            ("reads", describe_staleness(&after, if is_same { "still " } else { "now " })),
             (
                 "reads",
                 describe_tolerance(before.gets_survive, after.gets_survive, after.per_region),
@@ -60,12 +60,12 @@ fn describe_tolerance(before: u32, after: u32, is_per_region: bool) -> String {
     format!("now tolerate {failures}{scope} instead of {before}")
 }
 
-/// States whether a read can miss the last acknowledged write. `adverb` is "now" or "still".
-fn describe_staleness(quorum: &QuorumMeaning, adverb: &str) -> String {
+/// States whether reads can miss the last acknowledged write. `adverb` is "now ", "still " or empty.
+pub fn describe_staleness(quorum: &QuorumMeaning, adverb: &str) -> String {
     if quorum.overlaps {
         let limit =
             if quorum.per_region { " in their region, but can miss one from another" } else { "" };
-        return format!("{adverb} see the last write{limit}");
+        return format!("{adverb}see the last write{limit}");
     }
     let condition = if quorum.r.saturating_add(quorum.w) <= quorum.n {
         " even if all nodes are up (R+W is at most N)"
@@ -74,7 +74,7 @@ fn describe_staleness(quorum: &QuorumMeaning, adverb: &str) -> String {
     } else {
         ", but only after a failure (sloppy quorum)"
     };
-    format!("can {adverb} miss the last write{condition}")
+    format!("can {adverb}miss the last write{condition}")
 }
 
 /// Returns each distinct description with the names of the keyspaces to which it applies.

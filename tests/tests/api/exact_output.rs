@@ -1,5 +1,6 @@
 //! Tests that the output formats for programs are exact, whatever the keys and values contain.
 
+use super::command_tour::{Step, Tour};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -137,4 +138,58 @@ fn tsv_has_one_line_per_value_and_no_formula() {
         r"two\nlines",
     ];
     assert_eq!(BTreeSet::from_iter(rows.iter().map(|row| row[0])), expected.into());
+}
+
+/// Runs every command with awkward keys in the cluster, and checks the output of those that support `format`.
+fn check_every_command(format: &str, check: fn(&Step, &[u8])) {
+    let (tour, mut checked) = (Tour::start(), 0);
+    for step in tour.list_steps() {
+        let mut output = run(tour.kvctl(&step, format));
+        if to_string_lossy(&output.stderr).contains(&format!("does not support -o {format}")) {
+            output = run(tour.kvctl(&step, "json"));
+        } else if !output.stdout.is_empty() {
+            check(&step, &output.stdout);
+            checked += 1;
+        }
+        step.assert_exit(&output);
+        if step.name == "cluster init" {
+            put_texts(&tour.cluster, &AWKWARD[..8]);
+        }
+    }
+    assert!(checked > 50, "only {checked} commands printed {format}");
+}
+
+#[test(long)]
+fn every_tsv_is_a_rectangular_table_without_formulas() {
+    check_every_command("tsv", |step, output| {
+        let text = std::str::from_utf8(output).unwrap().strip_suffix('\n').unwrap();
+        let rows = Vec::from_iter(text.split('\n').map(|row| Vec::from_iter(row.split('\t'))));
+        let is_safe = |field: &&str| {
+            let is_plain = field.len() < 2 || field.parse::<f64>().is_ok();
+            !field.starts_with('"')
+                && !field.contains(char::is_control)
+                && (is_plain || !field.starts_with(['=', '+', '-', '@']))
+        };
+        for row in &rows {
+            assert!(
+                row.len() == rows[0].len() && row.iter().all(is_safe),
+                "{}: {row:?}",
+                step.line
+            );
+        }
+    });
+}
+
+#[test(long)]
+fn every_list_of_names_has_only_terminated_names() {
+    check_every_command("name0", |step, output| {
+        let shown = output.escape_ascii();
+        let names = output.strip_suffix(b"\0").unwrap_or_else(|| panic!("{}: {shown}", step.line));
+        let names = Vec::from_iter(names.split(|byte| *byte == 0));
+        let is_name = |name: &&[u8]| !name.is_empty() && !name.contains(&b'\n');
+        assert!(names.iter().all(is_name), "{}: {shown}", step.line);
+        if matches!(step.name.as_str(), "ls" | "dump") {
+            assert!(AWKWARD[..8].iter().all(|key| names.contains(key)), "{}: {shown}", step.line);
+        }
+    });
 }

@@ -105,7 +105,7 @@ fn status_warns_about_a_node_saturated_by_one_key_group() {
     assert!(!has_warning());
     run_under_read_load(&cluster, || {
         eventually("a warning", || has_warning().then_some(()));
-        assert_eq!(verdict()["next"], "kvctl hot");
+        assert_eq!(verdict()["next"], "kvctl clients --node n1");
     });
     eventually("the warning to clear", || (!has_warning()).then_some(()));
 }

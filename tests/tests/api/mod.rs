@@ -6,6 +6,7 @@ mod batch;
 mod batch_deletes;
 mod bench_command;
 mod ci_job;
+mod command_tour;
 mod compression;
 mod conformance;
 mod data_types;

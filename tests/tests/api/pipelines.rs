@@ -49,7 +49,7 @@ fn apply_converges_and_keeps_the_safety_checks() {
     let cluster = Cluster::start(1);
     write_file(&cluster, "t.toml", "[[keyspaces]]\nname = 'logs'\nn = 1\n");
     expect_exit(&cluster, 9, "apply -f $DIR/t.toml");
-    expect_exit(&cluster, 0, "apply -f $DIR/t.toml --dry-run");
+    assert_eq!(run_json(&cluster, "apply -f $DIR/t.toml --dry-run")["data"]["changed"], false);
     assert!(!has_keyspace(&cluster, "logs"));
 
     let first = run_json(&cluster, "apply -f $DIR/t.toml --yes --op-id deploy");
@@ -57,7 +57,10 @@ fn apply_converges_and_keeps_the_safety_checks() {
     let applied = fetch_layout(&cluster).layout;
     let again = run_json(&cluster, "apply -f $DIR/t.toml --yes --op-id deploy");
     assert_eq!(again["data"]["op"].as_str().unwrap(), first["data"]["op"]);
-    assert_eq!(run_json(&cluster, "apply -f $DIR/t.toml")["data"]["lines"], json!([]));
+    let unchanged = run_json(&cluster, "apply -f $DIR/t.toml");
+    assert_eq!(unchanged["data"]["lines"], json!([]));
+    let changed = [first, again, unchanged].map(|result| result["data"]["changed"].as_bool());
+    assert_eq!(changed, [Some(true), Some(false), Some(false)]);
     assert_eq!(fetch_layout(&cluster).layout, applied);
 
     write_file(&cluster, "t.toml", "[[keyspaces]]\nname = 'default'\n");
@@ -91,6 +94,9 @@ fn repeated_command_waits_for_the_operation_of_the_first_run() {
         let waited = expect_exit(&cluster, 7, &format!("{line} --yes --timeout 1s"));
         let op = started["data"]["op"].as_str().unwrap();
         assert!(to_string_lossy(&waited.stderr).contains(op));
+
+        assert_eq!(started["data"]["changed"], true);
+        assert_eq!(run_json(&cluster, &format!("{line} --no-wait"))["data"]["changed"], false);
 
         control_transfers(&cluster, &client, OpsAction::Resume);
         expect_exit(&cluster, 0, &format!("{line} --yes"));

@@ -1,11 +1,14 @@
 //! Tests that kvctl stops when a shell expects it to: at a signal, and when its reader exits.
 
+use super::command_tour::Tour;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::eventually;
-use tests::process::{Cluster, binary_path, run, run_ok};
+use tests::process::{Cluster, binary_path, run, run_ok, to_string_lossy};
 
 const STREAMING_COMMANDS: [&[&str]; 3] =
     [&["watch", "k"], &["status", "--watch"], &["events", "--follow"]];
@@ -102,5 +105,55 @@ fn idle_streaming_command_ends_silently_with_its_reader() {
         let mut stderr = String::new();
         kvctl.0.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
         assert_eq!(stderr, "", "{args:?}");
+    }
+}
+
+#[test(long)]
+fn every_command_terminates_by_a_signal_while_it_waits_for_the_cluster() {
+    let tour = Tour::start();
+    let mut offline = BTreeSet::new();
+    for (step, signal) in tour.list_steps().iter().zip([Signal::INT, Signal::TERM].iter().cycle()) {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        silent.set_nonblocking(true).unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let mut command = tour.kvctl(step, "json").into_command();
+        let mut kvctl =
+            Process(command.args(["--endpoint", &address]).stdout(Stdio::null()).spawn().unwrap());
+        let connection = eventually("a connection or an exit", || match silent.accept() {
+            Ok(connection) => Some(Some(connection)),
+            Err(_) => kvctl.0.try_wait().unwrap().map(|_| None),
+        });
+        if connection.is_none() {
+            step.assert_exit(&std::process::Output {
+                status: kvctl.wait(),
+                stdout: vec![],
+                stderr: vec![],
+            });
+            offline.insert(step.name.clone());
+            continue;
+        }
+        kill_process(Pid::from_child(&kvctl.0), *signal).unwrap();
+        assert_eq!(kvctl.wait().signal(), Some(signal.as_raw()), "{}", step.line);
+        step.assert_exit(&run(tour.kvctl(step, "json"))); // the next steps depend on it
+    }
+    assert_eq!(
+        Vec::from_iter(offline),
+        ["backup list", "backup prune", "backup verify", "plan discard", "plan show", "schema"]
+    );
+}
+
+#[test(long)]
+fn every_command_ends_without_an_error_message_if_its_output_is_closed() {
+    let tour = Tour::start();
+    for step in tour.list_steps() {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let output = tour.kvctl(&step, "json").into_command().stdout(writer).output().unwrap();
+        let (code, stderr) = (output.status.code().unwrap(), to_string_lossy(&output.stderr));
+        // A failure takes precedence, and `check` reports its result even if it cannot print it.
+        let keeps_code = step.exit != 0 || step.name == "check";
+        assert!(code == 141 || (keeps_code && code == step.exit), "{}: {output:?}", step.line);
+        assert!(code != 141 || !stderr.contains("{\"error\""), "{}: {stderr}", step.line);
+        assert!(!stderr.contains("pipe"), "{}: {stderr}", step.line);
     }
 }

@@ -28,4 +28,5 @@ mod targets;
 mod threads;
 mod tombstone_gc;
 mod topology;
+mod transfer_control;
 mod upgrade;

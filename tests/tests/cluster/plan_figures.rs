@@ -7,7 +7,9 @@ use tests::eventually;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::replicas::{choose_keys, read_holders};
 use tests::scenario::configure_fast_repair;
-use tests::topology::{fetch_layout_view, get, put, wait_until_all_up, wait_until_settled};
+use tests::topology::{
+    control_transfers, fetch_layout_view, get, put, wait_until_all_up, wait_until_settled,
+};
 
 const VALUE_BYTES: usize = 2000;
 
@@ -15,11 +17,11 @@ const VALUE_BYTES: usize = 2000;
 type Holders = BTreeMap<String, Vec<BTreeSet<usize>>>;
 
 /// Runs a kvctl command that must succeed, and returns its stdout.
-fn kvctl(cluster: &Cluster, command: &str) -> String {
+pub(super) fn kvctl(cluster: &Cluster, command: &str) -> String {
     to_string_lossy(&run_ok(cluster.kvctl(&Vec::from_iter(command.split(' ')))))
 }
 
-fn kvctl_json(cluster: &Cluster, command: &str) -> Value {
+pub(super) fn kvctl_json(cluster: &Cluster, command: &str) -> Value {
     let output = kvctl(cluster, &format!("{command} -o json"));
     serde_json::from_str::<Value>(&output).unwrap()["data"].take()
 }
@@ -219,7 +221,6 @@ fn every_kind_of_plan_describes_a_quorum_change_in_plain_words() {
   reads    in keyspace default can now miss the last write even if all nodes are up (R+W is at most N)
   reads    in keyspace default now tolerate 2 node failures instead of 1
   writes   in keyspace default now tolerate 2 node failures instead of 1
-  moves    nothing
 ";
     let direct = kvctl(&cluster, "quorum set --r 1 --w 1 --dry-run");
     assert_contains(&direct, expected);
@@ -295,4 +296,97 @@ fn grown_cluster_reports_its_single_copy_until_n_is_raised() {
     });
     wait_until_settled(&cluster, "N=3", |layout| layout.keyspaces[0].n == 3);
     assert!(kvctl_json(&cluster, "ops show grow")["warnings"].is_null());
+}
+
+#[test(long)]
+fn cancellation_plan_matches_what_the_cancellation_does() {
+    let mut cluster = Cluster::start_with(3, configure_fast_repair);
+    let client = cluster.client(0);
+    let keys = choose_keys(fetch_layout_view(&cluster, &client).unwrap().partition_bits);
+    for key in &keys {
+        put(&cluster, &client, "default", key, vec![7; VALUE_BYTES], None).unwrap();
+    }
+    let before = measure_holders(&cluster, &keys);
+    let new = cluster.start_spare_node();
+    let add = format!("nodes add n4={} --yes", cluster.nodes[new].address);
+    control_transfers(&cluster, &client, proto::v1::OpsAction::Pause);
+    kvctl(&cluster, &format!("{add} --no-wait --op-id join"));
+
+    let (plan, text) = plan_and_apply(&cluster, "ops cancel join");
+    let mut joining = cluster.take_node("n4");
+    assert!(joining.wait_for_exit().success());
+    assert_eq!(measure_holders(&cluster, &keys), before);
+    assert_eq!(number(&plan["bytes_moved"]), 0);
+    assert_contains(&text, "moves    nothing");
+    for node in plan["nodes"].as_array().unwrap() {
+        assert!(
+            node["disk_ratio"].is_f64() && node["disk_ratio_after"] == node["disk_ratio"],
+            "{node}"
+        );
+    }
+
+    assert_contains(
+        &text,
+        "n4 will leave the cluster and exit; to add it again, start it with an empty",
+    );
+    assert!(!joining.try_start(), "{}", joining.log());
+    std::fs::remove_dir_all(&joining.data_dir).unwrap();
+    joining.start();
+    kvctl(&cluster, &add);
+}
+
+#[test]
+fn plan_reports_only_the_zones_that_the_replicas_lose() {
+    let cluster = Cluster::start_blank(5).init_with(&["--n", "5", "--zone", "a,b,c,a,b"]);
+    let text = kvctl(&cluster, "nodes set n1 --zone c --dry-run");
+    let safety = text.lines().find(|line| line.starts_with("  safety")).unwrap();
+    assert!(!safety.contains("zone"), "{text}");
+    assert_contains(&kvctl(&cluster, "nodes set n3 --zone a --dry-run"), "span only 2 zones");
+}
+
+#[test]
+fn error_for_replacing_a_dead_node_suggests_the_replacement() {
+    let mut cluster = Cluster::start(3);
+    let new = cluster.start_spare_node();
+    cluster.nodes[2].kill();
+    cluster.wait_until_up(0, &["n1", "n2"]);
+    let with = format!("n4={}", cluster.nodes[new].address);
+    let refused = run(cluster.kvctl(&["nodes", "replace", "n3", "--with", &with, "--weight", "2"]));
+    let error = to_string_lossy(&refused.stderr);
+    let (_, advice) = error.trim_end().rsplit_once("kvctl ").unwrap();
+    assert_contains(&kvctl(&cluster, advice), "n3 (dead) → n4 zone default weight 2");
+}
+
+#[test]
+fn keyspace_is_named_by_position_in_every_way_to_change_its_quorums() {
+    let cluster = Cluster::start(3);
+    kvctl(&cluster, "keyspaces create orders");
+    let fetch_w = |keyspace: &str| {
+        number(&kvctl_json(&cluster, &format!("quorum show {keyspace}"))["now"]["w"])
+    };
+    for (command, w) in [
+        ("quorum set orders --w 1", 1),
+        ("keyspaces set orders --w 3", 3),
+        ("keyspaces set orders --w 1 --ttl 1h", 1),
+    ] {
+        kvctl(&cluster, &format!("{command} --yes"));
+        assert_eq!((fetch_w("orders"), fetch_w("default")), (w, 2), "{command}");
+    }
+    let layout = wait_until_settled(&cluster, "the new settings", |_| true);
+    let orders = layout.keyspaces.iter().find(|keyspace| keyspace.name == "orders").unwrap();
+    assert_eq!((orders.w, orders.ttl_ms), (1, 3_600_000));
+
+    for ambiguous in [&["orders", "-k", "default"][..], &[""]] {
+        let command = [&["quorum", "set", "--w", "3", "--yes"], ambiguous].concat();
+        assert_eq!(run(cluster.kvctl(&command)).status.code(), Some(2), "{command:?}");
+    }
+}
+
+#[test]
+fn plan_that_moves_nothing_has_only_its_change() {
+    let cluster = Cluster::start(3);
+    let plan = kvctl(&cluster, "keyspaces set default --rate-max 500 --dry-run");
+    assert_eq!(plan.lines().count(), 2, "{plan}");
+    let result = kvctl(&cluster, "keyspaces set default --rate-max 500 --yes");
+    assert_eq!(Vec::from_iter(result.lines().skip(1)), Vec::from_iter(plan.lines().skip(1)));
 }

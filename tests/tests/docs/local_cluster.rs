@@ -74,7 +74,12 @@ fn detached_cluster_restarts_with_its_current_members() {
     sandbox.run_ok("kvd dev --detach --base-port 0");
     assert_eq!(sandbox.count_processes(), 4);
     sandbox.run_connected("kvctl put k v --w 3; $(kvd dev add) --yes; kvctl nodes remove n1 --yes");
-    sandbox.run_ok("kvd dev add; kvd dev kill n3");
+    let added: serde_json::Value =
+        serde_json::from_str(&sandbox.run_ok("kvd dev add -o json")).unwrap();
+    let member =
+        format!("{}={}", added["name"].as_str().unwrap(), added["address"].as_str().unwrap());
+    assert_eq!(added["command"], format!("kvctl nodes add {member} --zone z1"));
+    sandbox.run_connected(&format!("kvctl nodes add {member} --dry-run; kvd dev kill n3"));
     sandbox.run_ok("kvd dev stop");
     assert_eq!(sandbox.count_processes(), 0);
 

@@ -42,6 +42,7 @@ struct RingVersion {
 /// List past layout versions with their activation times and the operations that created them
 #[derive(Debug, Args)]
 #[command(
+    hide = true,
     after_help = "The cluster retains its last 64 operations. Older layout versions are not \
              listed.\n\nExamples:\n  kvctl ring history\n  kvctl ring history -o json | jq -r \
              '.data[0].lines[]'"

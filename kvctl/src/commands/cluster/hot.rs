@@ -41,14 +41,17 @@ struct HotEntry {
 
 /// Show the most frequently requested keys and key groups
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    hide = true,
+    after_help = "\
 Each node samples the requests of about the last 30 seconds, including requests from other nodes. A
 key or key group is stored only on its replicas, so adding nodes does not help if it accounts for
 most of their requests.
 
 Examples:
   kvctl hot
-  kvctl hot --node n2 -o json | jq '.data[] | select(.share_ratio > 0.5)'")]
+  kvctl hot --node n2 -o json | jq '.data[] | select(.share_ratio > 0.5)'"
+)]
 pub(crate) struct HotArgs {
     /// Show only the hot keys and key groups on this node
     #[arg(long, value_name = "NODE")]

@@ -26,6 +26,9 @@ const ENTRIES_SHOWN: usize = 12;
 pub(crate) struct OpJson {
     /// The operation's ID.
     op: String,
+    /// Whether this run of the command changed the cluster. Present only for commands that apply plans.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changed: Option<bool>,
     op_id: String,
     by: String,
     state: &'static str,
@@ -115,9 +118,14 @@ struct NodeJson {
 }
 
 impl OpJson {
+    pub(crate) fn with_changed(self, changed: Option<bool>) -> Self {
+        Self { changed, ..self }
+    }
+
     pub(crate) fn from_proto(op: &Op) -> Self {
         Self {
             op: op.id.clone(),
+            changed: None,
             op_id: op.op_id.clone(),
             by: op.by.clone(),
             state: state_name(op.state()),
@@ -231,13 +239,10 @@ pub(crate) fn format_progress_details(op: &Op) -> String {
         parts.push(format!("{}/{} copies", op.copies_done, op.copies_total));
         parts.push(size_progress(op.bytes_done, op.bytes_total));
     }
-    if op.transitions_total > 0 && op.copies_done >= op.copies_total {
-        parts.push(format!("{}/{} partitions closed", op.transitions_closed, op.transitions_total));
-    }
     if !is_over(op) && op.copies_total > 0 {
         parts.push(format!("{}/s", size(op.bytes_per_second)));
     }
-    if op.throttle > 0 && !is_over(op) {
+    if op.throttle > 0 && op.copies_total > 0 && !is_over(op) {
         parts.push(format!("limit {}/s per node", size(op.throttle)));
     }
     if op.eta_ms > 0 {
@@ -256,16 +261,16 @@ pub(crate) fn format_progress_line(op: &Op) -> String {
         let amounts = amounts.replacen(' ', "", 1);
         text += &format!(" {}/{} {amounts}", op.copies_done, op.copies_total);
     }
-    if op.transitions_total > 0 {
-        text += &format!(" closed={}/{}", op.transitions_closed, op.transitions_total);
-    }
     if op.eta_ms > 0 {
         text += &format!(" eta={}", duration::format(Duration::from_millis(op.eta_ms)));
     }
     if op.state() == OpState::Paused {
         text += " paused";
     }
-    text + &format!(" stuck={}", stuck_count(op))
+    match stuck_count(op) {
+        0 => text,
+        stuck => format!("{text} stuck={stuck}"),
+    }
 }
 
 /// Describes a stalled step, such as `default #30 n12→n15 sync: disk queue full, for 1m40s, and 2
@@ -308,7 +313,7 @@ pub(crate) fn list_stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> V
         lines.push(format!("no response from {}", op.unheard.join(", ")));
     }
     if op.state() == OpState::Paused {
-        lines.push(format_paused_message(op));
+        lines.push(PAUSED_MESSAGE.to_owned());
     }
     if lines.is_empty() {
         lines.push("no node reports a reason".to_owned());
@@ -316,10 +321,8 @@ pub(crate) fn list_stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> V
     lines
 }
 
-/// Returns the message that explains how to resume a paused operation.
-pub(crate) fn format_paused_message(op: &Op) -> String {
-    format!("the operation is paused; to resume it: kvctl ops resume {}", op.id)
-}
+pub(crate) const PAUSED_MESSAGE: &str =
+    "the operation is paused; to resume it: kvctl rebalance resume";
 
 /// Formats the summary of an operation that appears above its transfer table.
 pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
@@ -351,7 +354,7 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     }
     if op.state() != OpState::Cancelled && !has_failed(op) {
         let done = format!("  {}%  {}", progress_percent(op), format_progress_details(op));
-        lines.push(done.trim_end().to_owned());
+        lines.extend((op.copies_total > 0 || !is_over(op)).then(|| done.trim_end().to_owned()));
     } else if op.bytes_done > 0 {
         lines.push(format!("  moved  {}", format_progress_details(op)));
     }
@@ -580,7 +583,7 @@ pub(crate) mod tests {
             state: OpState::Paused as i32,
             ..Default::default()
         };
-        assert_eq!(format_progress_line(&quorum), "op-1 25% closed=1/4 paused stuck=0");
+        assert_eq!(format_progress_line(&quorum), "op-1 25% paused");
     }
 
     #[test]
@@ -672,7 +675,7 @@ n12   n13  3/10    3.0/11.0 GiB   9.0 MiB/s  ?    ▲ disk queue full
         let paused = Op { id: "op-1".into(), state: OpState::Paused as i32, ..Default::default() };
         assert_eq!(
             list_stall_reasons(&settings, &paused, 0),
-            ["the operation is paused; to resume it: kvctl ops resume op-1"]
+            ["the operation is paused; to resume it: kvctl rebalance resume"]
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Queries the cluster for the effect that stopping a node or changing the quorum settings (N, R,
 //! W) would have on availability and consistency.
 
-use crate::args::{ModeArg, QuorumFlags};
+use crate::args::{ModeArg, QuorumOverrides};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::keyspace::mode_name;
@@ -164,7 +164,7 @@ pub(crate) fn describe_unreachable_node(view: &ClusterView, name: &str) -> Strin
 pub(crate) async fn fetch_quorum_safety(
     connection: &Connection,
     keyspace: &str,
-    QuorumFlags { n, r, w, mode }: QuorumFlags,
+    QuorumOverrides { n, r, w, mode }: QuorumOverrides,
 ) -> Result<SafetyReply, Failure> {
     let mode = mode.map(|mode| mode_to_proto(mode).into());
     fetch_safety_report(
@@ -178,7 +178,7 @@ pub(crate) async fn fetch_quorum_safety(
 pub(crate) async fn fetch_with_view(
     connection: &Connection,
     keyspace: &str,
-    flags: QuorumFlags,
+    flags: QuorumOverrides,
 ) -> Result<(ClusterView, SafetyReply), Failure> {
     let mut reply = fetch_quorum_safety(connection, keyspace, flags).await?;
     let view = connection.fetch_metadata().await?;

@@ -18,7 +18,8 @@ use std::path::PathBuf;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Shows the plan, prompts for confirmation, applies the plan and waits until the data has moved. If
-the cluster already matches the file, waits for any running operations and exits 0.
+the cluster already matches the file, waits for any running operations and exits 0. With -o json,
+`.data.changed` is true only if this run changed the cluster.
 
 If the file lists nodes or keyspaces, those that it does not list are removed. To start from the
 current topology, use `kvctl plan export`.
@@ -49,6 +50,6 @@ impl Run for ApplyArgs {
         }
 
         let changes = differences.into_iter().filter_map(|difference| difference.change.change);
-        plan_and_apply(settings, connection, changes.collect(), None, self.apply, None).await
+        plan_and_apply(settings, connection, changes.collect(), None, self.apply).await
     }
 }

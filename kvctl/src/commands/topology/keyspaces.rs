@@ -2,10 +2,13 @@
 
 use super::existing;
 use super::propose::{self, CHANGE_SCHEMAS};
+use super::quorum::build_replication_change;
 use super::unchanged::Unchanged;
 use crate::args::format::Format;
 use crate::args::tunables::Tunables;
-use crate::args::{ApplyOptions, CompressionArg, KeyspaceOptions, ProposeOptions, parse_ttl};
+use crate::args::{
+    ApplyOptions, CompressionArg, KeyspaceOptions, ProposeOptions, ReplicationOptions, parse_ttl,
+};
 use crate::command::{CHANGE, Properties, READ, Run};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
@@ -218,10 +221,10 @@ pub(crate) async fn create_keyspace(
     connection.call(&action, RetryPolicy::Once, request).await
 }
 
-/// Change a keyspace's default TTL, compression or limits
+/// Change a keyspace's quorums, default TTL, compression or limits
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Existing values are not affected.\n\nExamples:\n  kvctl keyspaces set default --ttl 7d --dry-run\n  kvctl keyspaces set default --compression zstd --yes\n  kvctl keyspaces set default --rate-max 50000 --size-max 10GiB --dry-run"
+    after_help = "A new TTL, compression or maximum value size does not affect existing values.\n\nExamples:\n  kvctl keyspaces set default --ttl 7d --dry-run\n  kvctl keyspaces set default --compression zstd --yes\n  kvctl keyspaces set default --rate-max 50000 --size-max 10GiB --dry-run"
 )]
 pub(crate) struct SetKeyspaceArgs {
     /// Name of the keyspace
@@ -229,6 +232,8 @@ pub(crate) struct SetKeyspaceArgs {
     name: String,
     #[command(flatten)]
     values: ValueOptions,
+    #[command(flatten)]
+    replication: ReplicationOptions,
     #[command(flatten)]
     propose: ProposeOptions,
 }
@@ -251,10 +256,13 @@ pub(crate) struct ValueOptions {
     pub tunables: Tunables,
 }
 
-/// Requires at least one of the [`ValueOptions`]. clap cannot derive a group with flattened members.
+/// Requires at least one setting. clap cannot derive a group with flattened members.
 fn require_one_setting() -> ArgGroup {
     let group = ArgGroup::new("settings").required(true).multiple(true);
-    group.args(["ttl", "compression", "value_bytes_max"]).args(Tunables::arg_ids())
+    group
+        .args(["ttl", "compression", "value_bytes_max"])
+        .args(Tunables::arg_ids())
+        .args(ReplicationOptions::ARG_IDS)
 }
 
 impl Run for SetKeyspaceArgs {
@@ -262,14 +270,18 @@ impl Run for SetKeyspaceArgs {
     const SCHEMAS: &[Schema] = CHANGE_SCHEMAS;
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-        let Self { name, values, propose } = self;
-        let change = ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+        let Self { name, values, replication, propose } = self;
+        let configure = ConfigureKeyspace {
             ttl_ms: values.ttl,
             compression: values.compression.map(|codec| compression_from_arg(codec).into()),
             value_bytes_max: values.value_bytes_max,
-            ..values.tunables.to_change(name)
-        });
-        propose::propose(settings, connection, vec![change], propose).await
+            ..values.tunables.to_change(name.clone())
+        };
+        let mut changes = Vec::from_iter(build_replication_change(&name, replication));
+        if configure != (ConfigureKeyspace { name, ..ConfigureKeyspace::default() }) {
+            changes.push(ChangeKind::ConfigureKeyspace(configure));
+        }
+        propose::propose(settings, connection, changes, propose).await
     }
 }
 
@@ -301,7 +313,7 @@ impl Run for TruncateKeyspaceArgs {
             return unchanged.finish(&apply).await;
         }
         let changes = vec![ChangeKind::TruncateKeyspace(name)];
-        propose::plan_and_apply(settings, connection, changes, None, apply, None).await
+        propose::plan_and_apply(settings, connection, changes, None, apply).await
     }
 }
 

@@ -13,35 +13,25 @@ use proto::v1::{ClusterView, Op, OpState};
 use std::time::Duration;
 
 pub(super) const SCHEMA: Schema = Schema::enveloped::<OpJson>("kvctl.ops.show/v1");
+pub(super) const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<OpJson>>("kvctl.ops.list/v1");
 
 /// Prints the details of an operation.
-pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
-    let mut text = op_view::format_heading(settings, op, now_ms());
-    if !op.pairs.is_empty() {
-        let (table, note) = op_view::build_transfer_table(settings, op);
-        text = output::render_text(settings, &text, &table);
-        text.extend(note.map(|note| note + "\n"));
-    }
-    print_op_as(settings, view, op, &text)
+pub(super) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
+    print_op_as(settings, view, op, None, &format_op(settings, op))
 }
 
-/// Prints an operation for which the command does not wait. People get only its ID.
-pub(crate) fn print_started_op(
+/// Prints an operation, with `text` in the formats for people. `changed` is whether the command
+/// changed the cluster, if it applies plans.
+pub(super) fn print_op_as(
     settings: &Settings,
     view: &ClusterView,
     op: &Op,
-) -> Result<(), Failure> {
-    print_op_as(settings, view, op, &format!("{}\n", op.id))
-}
-
-fn print_op_as(
-    settings: &Settings,
-    view: &ClusterView,
-    op: &Op,
+    changed: Option<bool>,
     text: &str,
 ) -> Result<(), Failure> {
+    let data = OpJson::from_proto(op).with_changed(changed);
     let result = CommandResult {
-        envelope: &Envelope::from_view(SCHEMA.name, view, OpJson::from_proto(op)),
+        envelope: &Envelope::from_view(SCHEMA.name, view, data),
         heading: String::new(),
         table: build_op_table(settings, std::slice::from_ref(op)),
         names: Names::one(op.id.clone()),
@@ -49,13 +39,53 @@ fn print_op_as(
     result.print_as(settings, text)
 }
 
+/// Prints a list of operations. `text`, if given, replaces their table in the formats for people.
+pub(super) fn print_ops(
+    settings: &Settings,
+    view: &ClusterView,
+    ops: &[Op],
+    text: Option<&str>,
+) -> Result<(), Failure> {
+    let data = Vec::from_iter(ops.iter().map(OpJson::from_proto));
+    let result = CommandResult {
+        envelope: &Envelope::from_view(LIST_SCHEMA.name, view, data),
+        heading: String::new(),
+        table: build_op_table(settings, ops),
+        names: ops.iter().map(|op| op.id.clone()).collect(),
+    };
+    text.map_or_else(|| result.print(settings), |text| result.print_as(settings, text))
+}
+
+/// Formats an operation and its transfers for people.
+pub(super) fn format_op(settings: &Settings, op: &Op) -> String {
+    let heading = op_view::format_heading(settings, op, now_ms());
+    if op.pairs.is_empty() {
+        return heading;
+    }
+    let (table, note) = op_view::build_transfer_table(settings, op);
+    output::render_text(settings, &heading, &table) + &note.map_or_default(|note| note + "\n")
+}
+
 /// Builds a table with one row per operation.
-pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
+fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
     let mut table = Table::new(&[
-        "OP", "STATE", "CHANGES", "DONE", "COPIES", "DATA", "RATE", "ETA", "STUCK", "BY", "AGE",
-        "+NAMED", "+CLOSED",
+        "OP",
+        "STATE",
+        "CHANGES",
+        "DONE",
+        "COPIES",
+        "DATA",
+        "RATE",
+        "ETA",
+        "STUCK",
+        "BY",
+        "AGE",
+        "+NAMED",
+        "+PARTITIONS DONE",
+        "+LAYOUT",
     ])
     .with_tsv_name("CHANGES", "what")
+    .with_tsv_name("PARTITIONS DONE", "closed")
     .with_optional_columns(&["BY", "RATE", "DATA", "COPIES", "AGE", "ETA"]);
     let now = now_ms();
     for op in ops {
@@ -89,6 +119,7 @@ pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
             for_ms(now.saturating_sub(op.at_ms)).into(),
             op_view::user_given_name(op).unwrap_or("-").into(),
             format!("{}/{}", op.transitions_closed, op.transitions_total).into(),
+            op.layout.as_ref().map_or_else(|| "-".into(), |layout| layout.depth.to_string().into()),
         ]);
     }
     table
@@ -135,7 +166,7 @@ mod tests {
         let settings = Settings::resolve(&crate::args::GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(
             build_op_table(&settings, &[]).render_tsv(),
-            "op\tstate\twhat\tdone\tcopies\tdata\trate\teta\tstuck\tby\tage\tnamed\tclosed\n"
+            "op\tstate\twhat\tdone\tcopies\tdata\trate\teta\tstuck\tby\tage\tnamed\tclosed\tlayout\n"
         );
     }
 }

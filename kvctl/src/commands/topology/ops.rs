@@ -1,25 +1,26 @@
-//! `ops list|show|wait|pause|resume|throttle|cancel`: inspects and controls operations.
+//! The subcommands of `ops` and `rebalance`, which inspect and control operations.
 
-use super::op_output::{self, build_op_table, print_op};
+use super::op_output::{self, LIST_SCHEMA, format_op, print_op, print_ops};
 use super::propose::{self, CHANGE_SCHEMAS};
 use super::wait;
 use crate::args::ApplyOptions;
 use crate::args::units::{parse_duration, parse_rate};
 use crate::command::{CHANGE, Properties, READ, Run};
 use crate::commands::cluster::op_calls::{extract_op, fetch_op, send_action};
-use crate::commands::cluster::op_view::OpJson;
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{CommandResult, Envelope, Schema, print_note};
+use crate::output::{Schema, print_note};
 use clap::Args;
+use proto::op::is_over;
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{OpState, OpsAction};
+use proto::v1::{Op, OpsAction};
 use std::time::Duration;
 
-const LIST_SCHEMA: Schema = Schema::enveloped::<Vec<OpJson>>("kvctl.ops.list/v1");
+/// The documents of a command that controls transfers: the named operation, or all running ones.
+const CONTROL_SCHEMAS: &[Schema] = &[op_output::SCHEMA, LIST_SCHEMA];
 
 /// List running and recent operations
 #[derive(Debug, Args)]
@@ -33,14 +34,7 @@ impl Run for ListOpsArgs {
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
         let reply = send_action(connection, OpsAction::List, "", None).await?;
         let view = connection.fetch_overview().await?;
-        let data: Vec<OpJson> = reply.ops.iter().map(OpJson::from_proto).collect();
-        let answer = CommandResult {
-            names: reply.ops.iter().map(|op| op.id.clone()).collect(),
-            envelope: &Envelope::from_view(LIST_SCHEMA.name, &view, data),
-            heading: String::new(),
-            table: build_op_table(settings, &reply.ops),
-        };
-        answer.print(settings)?;
+        print_ops(settings, &view, &reply.ops, None)?;
         Ok(Exit::Ok)
     }
 }
@@ -59,7 +53,9 @@ impl Run for ShowOpArgs {
     const SCHEMAS: &[Schema] = &[op_output::SCHEMA];
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-        apply_op_action(settings, connection, OpsAction::List, &self.op, None).await
+        let reply = send_action(connection, OpsAction::List, &self.op, None).await?;
+        print_op(settings, &connection.fetch_overview().await?, &extract_op(reply, &self.op)?)?;
+        Ok(Exit::Ok)
     }
 }
 
@@ -91,84 +87,128 @@ impl Run for WaitOpArgs {
     }
 }
 
-/// Pause an operation's data transfers. Client writes are not affected
+/// Show the progress of the running operations
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  kvctl ops pause op-7f3a1b2c")]
-pub(crate) struct PauseOpArgs {
-    /// Operation ID, or the name given with --op-id
-    #[arg(value_name = "OP")]
-    op: String,
-}
+#[command(after_help = "Examples:\n  kvctl rebalance status\n  kvctl rebalance status -o json")]
+pub(crate) struct RunningOpsArgs;
 
-impl Run for PauseOpArgs {
-    const PROPERTIES: Properties = CHANGE.waiting();
-    const SCHEMAS: &[Schema] = &[op_output::SCHEMA];
+impl Run for RunningOpsArgs {
+    const PROPERTIES: Properties = READ.waiting();
+    const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-        apply_op_action(settings, connection, OpsAction::Pause, &self.op, None).await
+        print_running_ops(settings, connection).await
     }
 }
 
-/// Resume a paused operation's data transfers
+/// Pause the data transfers of all operations. Client requests are not affected
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  kvctl ops resume op-7f3a1b2c")]
-pub(crate) struct ResumeOpArgs {
-    /// Operation ID, or the name given with --op-id
+#[command(after_help = "Examples:\n  kvctl rebalance pause\n  kvctl ops pause op-7f3a1b2c")]
+pub(crate) struct PauseArgs {
+    /// Do nothing if this operation has finished
     #[arg(value_name = "OP")]
-    op: String,
+    op: Option<String>,
 }
 
-impl Run for ResumeOpArgs {
+impl Run for PauseArgs {
     const PROPERTIES: Properties = CHANGE.waiting();
-    const SCHEMAS: &[Schema] = &[op_output::SCHEMA];
+    const SCHEMAS: &[Schema] = CONTROL_SCHEMAS;
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-        apply_op_action(settings, connection, OpsAction::Resume, &self.op, None).await
+        control_transfers(settings, connection, OpsAction::Pause, self.op, None).await
     }
 }
 
-/// Limit the rate at which each node receives data during an operation
+/// Resume the paused data transfers
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kvctl rebalance resume\n  kvctl ops resume op-7f3a1b2c")]
+pub(crate) struct ResumeArgs {
+    /// Do nothing if this operation has finished
+    #[arg(value_name = "OP")]
+    op: Option<String>,
+}
+
+impl Run for ResumeArgs {
+    const PROPERTIES: Properties = CHANGE.waiting();
+    const SCHEMAS: &[Schema] = CONTROL_SCHEMAS;
+
+    async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        control_transfers(settings, connection, OpsAction::Resume, self.op, None).await
+    }
+}
+
+/// Limit the rate at which each node receives data, until all operations have finished
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  kvctl ops throttle op-7f3a1b2c 30MiB/s\n  kvctl ops throttle op-7f3a1b2c none"
+    allow_missing_positional = true,
+    after_help = "Examples:\n  kvctl rebalance throttle 30MiB/s\n  kvctl ops throttle op-7f3a1b2c none"
 )]
-pub(crate) struct ThrottleOpArgs {
-    /// Operation ID, or the name given with --op-id
+pub(crate) struct ThrottleArgs {
+    /// Do nothing if this operation has finished
     #[arg(value_name = "OP")]
-    op: String,
+    op: Option<String>,
     /// Maximum transfer rate per node, such as 60MiB/s. Use `none` to remove the limit
     #[arg(value_name = "RATE", value_parser = parse_rate)]
     rate: u64,
 }
 
-impl Run for ThrottleOpArgs {
+impl Run for ThrottleArgs {
     const PROPERTIES: Properties = CHANGE.waiting();
-    const SCHEMAS: &[Schema] = &[op_output::SCHEMA];
+    const SCHEMAS: &[Schema] = CONTROL_SCHEMAS;
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-        apply_op_action(settings, connection, OpsAction::Throttle, &self.op, Some(self.rate)).await
+        control_transfers(settings, connection, OpsAction::Throttle, self.op, Some(self.rate)).await
     }
 }
 
-/// Sends a control action, such as pause or resume, for an admin operation and prints the
-/// operation's resulting state.
-async fn apply_op_action(
+/// Pauses, resumes or throttles all transfers. Prints the operation `name`, or all running ones.
+async fn control_transfers(
     settings: &Settings,
     connection: &Connection,
     action: OpsAction,
-    op: &str,
+    name: Option<String>,
     rate: Option<u64>,
 ) -> Result<Exit, Failure> {
-    if action != OpsAction::List {
-        confirm_if_protected(settings, &format!("controlling {op}")).await?;
+    confirm_if_protected(settings, "controlling the data transfers").await?;
+    if let Some(name) = name {
+        let op = extract_op(send_action(connection, action, &name, rate).await?, &name)?;
+        if is_over(&op) {
+            print_note(settings, &format!("{} has already ended", op.id));
+        }
+        print_op(settings, &connection.fetch_overview().await?, &op)?;
+        return Ok(Exit::Ok);
     }
-    let reply = send_action(connection, action, op, rate).await?;
-    let op = extract_op(reply, op)?;
-    if action != OpsAction::List && op.state() == OpState::Done {
-        print_note(settings, &format!("{} has already finished; nothing was changed", op.id));
+    if action == OpsAction::Resume {
+        send_action(connection, action, "", rate).await?;
+        return print_running_ops(settings, connection).await;
     }
-    let view = connection.fetch_overview().await?;
-    print_op(settings, &view, &op)?;
+
+    // A request without an ID would restrict the next operation if the current ones have just ended.
+    for op in fetch_running_ops(connection).await?.iter().filter(|op| !op.provisional) {
+        if !is_over(&extract_op(send_action(connection, action, &op.id, rate).await?, &op.id)?) {
+            return print_running_ops(settings, connection).await;
+        }
+    }
+    let failure = Failure::new(Exit::NotFound, "OP_UNKNOWN", "no operation is transferring data");
+    Err(failure
+        .state("nothing was changed")
+        .advice("to limit an operation from its start, add --throttle RATE to its command"))
+}
+
+async fn fetch_running_ops(connection: &Connection) -> Result<Vec<Op>, Failure> {
+    let mut ops = send_action(connection, OpsAction::List, "", None).await?.ops;
+    ops.retain(|op| !is_over(op));
+    Ok(ops)
+}
+
+async fn print_running_ops(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+    let ops = fetch_running_ops(connection).await?;
+    let text = if ops.is_empty() {
+        "no operation is running\n".to_owned()
+    } else {
+        Vec::from_iter(ops.iter().map(|op| format_op(settings, op))).join("\n")
+    };
+    print_ops(settings, &connection.fetch_overview().await?, &ops, Some(&text))?;
     Ok(Exit::Ok)
 }
 
@@ -190,14 +230,7 @@ impl Run for CancelOpArgs {
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
         let Self { op, apply } = self;
-        propose::plan_and_apply(
-            settings,
-            connection,
-            vec![ChangeKind::Cancel(op)],
-            None,
-            apply,
-            None,
-        )
-        .await
+        propose::plan_and_apply(settings, connection, vec![ChangeKind::Cancel(op)], None, apply)
+            .await
     }
 }

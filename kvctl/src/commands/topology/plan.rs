@@ -268,7 +268,6 @@ impl Run for ApplyPlanArgs {
             &saved.plan,
             propose::PlanOrigin::File,
             &apply,
-            None,
         )
         .await
     }

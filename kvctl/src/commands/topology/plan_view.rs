@@ -9,7 +9,7 @@ use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::escape_control_chars;
 use proto::format::share_percent;
 use proto::plan::{
-    becomes, changes_only_quorums, facts, losses, moves, node_row, nodes_by_change, zone_rows,
+    becomes, facts, keeps_placement, losses, moves, node_row, nodes_by_change, zone_rows,
 };
 use proto::v1::{self, ClusterView, PlanNode};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +79,7 @@ pub(crate) fn render(
     for loss in losses(&summary) {
         text += &format!("  {}\n", marked(&format!("{alarm} {loss}"), Tone::Alarm));
     }
-    if changes_only_quorums(&summary) && Detail::of(settings) != Detail::Wide {
+    if keeps_placement(&summary) && Detail::of(settings) != Detail::Wide {
         return text;
     }
     text + &render_zones(settings, &summary, stream) + &render_nodes(settings, &summary, stream)
@@ -140,11 +140,9 @@ fn format_omitted_rows(count: usize) -> String {
 
 fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) -> String {
     let wide = Detail::of(settings) == Detail::Wide;
-    let nodes: Vec<&PlanNode> = match wide {
-        true => plan.nodes.iter().collect(),
-        false => nodes_by_change(plan).into_iter().take(NODES_SHOWN).collect(),
-    };
-    let more = format_omitted_rows(plan.nodes.len() - nodes.len());
+    let mut nodes = if wide { Vec::from_iter(&plan.nodes) } else { nodes_by_change(plan) };
+    let shown = if wide { nodes.len() } else { nodes.len().min(NODES_SHOWN) };
+    let more = format_omitted_rows(nodes.split_off(shown).len());
     if nodes.is_empty() {
         return String::new();
     }
@@ -204,7 +202,7 @@ plan 9f9f9f9f for prod on layout 118 (nothing changed yet)
   + n13 zone a
   - n7 (dead)
   moves    77 of 384 copies, 91.6 GiB
-  safety   data would be LOST, see below; zones stay distinct; peak disk 63%
+  safety   data would be LOST, see below; peak disk 63%
   time     about 26m03s at 60.0 MiB/s
   ▲ n10 stays 12% above its share
   ✖ removing n7 loses data in logs: 2 partitions with no live replica, 5 partitions whose latest writes may exist only on that node
@@ -212,7 +210,6 @@ NODE  SHARE        COPIES   DATA AFTER  DISK AFTER
 n7    8.3% → 0     32 → 0   0 B         ?
 n13   0 → 6.5%     0 → 25   25.0 GiB    25%
 n10   9.4% → 6.8%  36 → 26  26.0 GiB    26%
-n1    8.3%         32       32.0 GiB    32%
 ";
         assert_eq!(
             render(&make_settings(false), &sample_plan(), "prod", StreamProperties::default()),
@@ -226,10 +223,7 @@ n1    8.3%         32       32.0 GiB    32%
     #[test]
     fn safety_line_is_consistent_with_the_details() {
         let safe = Plan { losses: Vec::new(), forces: Vec::new(), ..sample_plan() };
-        assert_eq!(
-            format_safety_line(&safe),
-            "no partition loses a live replica; zones stay distinct; peak disk 63%"
-        );
+        assert_eq!(format_safety_line(&safe), "no partition loses a live replica; peak disk 63%");
         // Dropping a keyspace loses data even though no node is lost.
         let dropped = Plan { losses: Vec::new(), ..sample_plan() };
         assert!(format_safety_line(&dropped).starts_with("data would be LOST, see below; "));
@@ -245,12 +239,12 @@ n1    8.3%         32       32.0 GiB    32%
         };
         assert_eq!(
             zones(&[("a", "a"), ("b", "b"), ("c", "")]),
-            "; replicas span 2 zones instead of 3"
+            "; the nodes will span only 2 zones"
         );
-        assert_eq!(zones(&[("a", "a"), ("b", "a")]), "; replicas span 1 zone instead of 2");
+        assert_eq!(zones(&[("a", "a"), ("b", "a")]), "; the nodes will span only 1 zone");
         // Three zones remain, so the replicas still span three zones.
         let four = [("a", "a"), ("b", "b"), ("c", "c"), ("d", "")];
-        assert_eq!(zones(&four), "; zones stay distinct");
+        assert_eq!(zones(&four), "");
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::plan_file::{Plan, SavedPlan};
 use crate::poller::Poller;
 use proto::env::filled;
 use proto::format::hex;
+use proto::op::is_over;
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
@@ -48,19 +49,17 @@ pub(crate) async fn propose(
 ) -> Result<Exit, Failure> {
     let ProposeOptions { from, apply } = propose;
     let saved = from.as_deref().map(SavedPlan::read).transpose()?;
-    plan_and_apply(settings, connection, requested, saved, apply, None).await
+    plan_and_apply(settings, connection, requested, saved, apply).await
 }
 
 /// Creates a plan for the requested changes and applies it after confirmation. The changes in
-/// `saved`, if given, are placed before the requested changes. `throttle` is an optional per-node
-/// transfer rate limit.
+/// `saved`, if given, are placed before the requested changes.
 pub(crate) async fn plan_and_apply(
     settings: &Settings,
     connection: &Connection,
     requested: Vec<ChangeKind>,
     saved: Option<SavedPlan>,
     apply: ApplyOptions,
-    throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
     let view = connection.fetch_overview().await?;
     let mut changes = Vec::new();
@@ -73,9 +72,8 @@ pub(crate) async fn plan_and_apply(
     {
         return Ok(done);
     }
-    let plan = create_plan(connection, changes).await?;
-    review_and_apply(settings, connection, &view, &plan, PlanOrigin::Command, &apply, throttle)
-        .await
+    let plan = request_plan(connection, changes, apply.throttle).await?;
+    review_and_apply(settings, connection, &view, &plan, PlanOrigin::Command, &apply).await
 }
 
 /// If the operation named by `--op-id` already exists, waits for it to finish and returns the exit
@@ -121,7 +119,7 @@ pub(crate) async fn attach_to_existing_op(
     let outcome = if is_confirmed { "it is now confirmed" } else { "no new operation was started" };
     let alias = if op.id == name { String::new() } else { format!(" as {}", op.id) };
     print_note(settings, &format!("{name} already exists{alias}; {outcome}"));
-    wait_and_print_op(settings, connection, view, op, apply).await.map(Some)
+    finish_op(settings, connection, view, op, apply, is_confirmed).await.map(Some)
 }
 
 /// Asks the cluster to create a plan for the changes.
@@ -129,21 +127,22 @@ pub(crate) async fn create_plan(
     connection: &Connection,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
-    let request = MakePlanRequest { changes };
+    request_plan(connection, changes, None).await
+}
+
+async fn request_plan(
+    connection: &Connection,
+    changes: Vec<v1::Change>,
+    bytes_per_second: Option<u64>,
+) -> Result<Plan, Failure> {
+    let request = MakePlanRequest { changes, bytes_per_second };
     let plan = connection.call("creating a plan", RetryPolicy::Read, |_| request.clone()).await?;
     Plan::from_wire(&plan)
 }
 
 /// Applies a plan that is part of a command that the user has already confirmed.
 pub(crate) async fn apply_unattended(connection: &Connection, plan: &Plan) -> Result<(), Failure> {
-    let apply = ApplyOptions {
-        dry_run: false,
-        force: Vec::new(),
-        op_id: None,
-        no_wait: true,
-        stall_timeout: std::time::Duration::ZERO,
-    };
-    apply_or_replan(connection, plan, &apply).await.map(drop)
+    apply_or_replan(connection, plan, &ApplyOptions::default()).await.map(drop)
 }
 
 /// Retries a rejected change until the timeout. The previous layout may still be propagating.
@@ -169,8 +168,14 @@ pub(crate) async fn review_and_apply(
     plan: &Plan,
     origin: PlanOrigin,
     apply: &ApplyOptions,
-    throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
+    let plan = &match apply.throttle {
+        // A saved plan has estimated its duration at another rate.
+        Some(bytes_per_second) if bytes_per_second != plan.bytes_per_second => {
+            Plan { bytes_per_second, duration_s: 0, ..plan.clone() }
+        }
+        _ => plan.clone(),
+    };
     if apply.dry_run || plan.lines.is_empty() {
         plan_view::print(settings, &plan_view::wrap_in_envelope(view, plan), &view.name)?;
         if !plan.forces.is_empty() {
@@ -189,11 +194,8 @@ pub(crate) async fn review_and_apply(
             &format!("{} is provisional until a majority of the nodes is reachable", op.id),
         );
     }
-    if let Some(rate) = throttle {
-        set_throttle(connection, &op, rate).await?;
-    }
     let id = op.id.clone();
-    let exit = wait_and_print_op(settings, connection, view, op, apply).await?;
+    let exit = finish_op(settings, connection, view, op, apply, true).await?;
     if exit == Exit::Ok && !apply.no_wait && plan.changes.iter().all(Change::can_be_undone) {
         let undo = format!("kvctl plan create --undo {id} --out {id}-undo.json");
         print_note(settings, &format!("to revert it: {undo}"));
@@ -293,6 +295,7 @@ async fn send_apply_request(
         op_id: op_id.clone(),
         by: format_requester(),
         force: apply.force.clone(),
+        bytes_per_second: apply.throttle,
     };
     let applied =
         connection.call("applying the plan", RetryPolicy::Write, |_| request.clone()).await;
@@ -329,31 +332,39 @@ async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failu
     failure.field("differences", lines.clone().into()).lines(lines)
 }
 
-/// Sets the operation's per-node limit on the inbound transfer rate.
-async fn set_throttle(connection: &Connection, op: &Op, rate: u64) -> Result<(), Failure> {
+/// Sets the rate limit of a running operation, and returns the operation.
+async fn set_throttle(connection: &Connection, op: &Op, rate: u64) -> Result<Op, Failure> {
     let sent = op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await;
-    sent.map(drop).map_err(|failure| {
+    sent.and_then(|reply| op_calls::extract_op(reply, &op.id)).map_err(|failure| {
         Failure::new(Exit::Partial, "INCOMPLETE", "failed to set the rate limit")
             .why(failure.summary())
-            .state(format!("{} is running without a limit", op.id))
-            .advice(format!("kvctl ops throttle {} {rate}B/s", op.id))
+            .state(format!("{} continues without that limit", op.id))
+            .advice(format!("kvctl rebalance throttle {rate}B/s"))
     })
 }
 
-/// Waits for the operation to finish, unless `--no-wait` was given, and then prints the operation.
-async fn wait_and_print_op(
+/// Waits for the operation to finish, unless `--no-wait` was given, and then prints it. `changed` is
+/// whether this command changed the cluster.
+async fn finish_op(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
-    op: Op,
+    mut op: Op,
     apply: &ApplyOptions,
+    changed: bool,
 ) -> Result<Exit, Failure> {
+    // An earlier run may have started the operation with another limit.
+    if let Some(rate) = apply.throttle.filter(|rate| *rate != op.throttle && !is_over(&op)) {
+        op = set_throttle(connection, &op, rate).await?;
+    }
     if apply.no_wait {
         print_note(settings, &format!("to wait for it: kvctl ops wait {}", op.id));
-        return op_output::print_started_op(settings, view, &op).map(|()| Exit::Ok);
+        op_output::print_op_as(settings, view, &op, Some(changed), &format!("{}\n", op.id))?;
+        return Ok(Exit::Ok);
     }
     let ended = wait::wait_for_op(settings, connection, op, apply.stall_timeout).await?;
-    op_output::print_op(settings, view, &ended)?;
+    let text = op_output::format_op(settings, &ended);
+    op_output::print_op_as(settings, view, &ended, Some(changed), &text)?;
     Ok(exit_code_for_op(&ended))
 }
 
@@ -392,11 +403,8 @@ mod tests {
     #[test]
     fn safety_check_is_overridden_only_if_force_names_it() {
         let apply = |force: &[&str]| ApplyOptions {
-            dry_run: false,
             force: force.iter().map(|check| (*check).to_owned()).collect(),
-            op_id: None,
-            no_wait: false,
-            stall_timeout: std::time::Duration::ZERO,
+            ..ApplyOptions::default()
         };
         assert_eq!(
             check_safety_overrides(&sample_plan(), &apply(&[])).unwrap_err().exit,

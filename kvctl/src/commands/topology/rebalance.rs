@@ -1,10 +1,12 @@
 //! `rebalance`: moves replicas until each node has its fair share of the data.
 
+use super::ops;
 use super::propose::{self, CHANGE_SCHEMAS};
 use super::unchanged::print_empty_plan;
 use crate::args::ApplyOptions;
-use crate::args::units::{parse_rate, parse_ratio};
+use crate::args::units::parse_ratio;
 use crate::command::{CHANGE, Properties, Run};
+use crate::commands::group::{CommandFuture, Dispatch, SchemaCollector, subcommands};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -14,22 +16,68 @@ use clap::Args;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ClusterView, NodeView};
 
-/// Move replicas to balance the data across the nodes
+/// Balance the data across the nodes, or control the running data transfers
 #[derive(Debug, Args)]
 #[command(after_help = "\
+Without a subcommand, moves replicas until each node has its fair share of the data. The
+subcommands apply to the transfers of every operation, such as adding or removing a node.
+
 Examples:
   kvctl rebalance --dry-run
   kvctl rebalance --threshold 5% --throttle 60MiB/s --yes")]
-pub(crate) struct RebalanceArgs {
+pub(crate) struct RebalanceCommand {
+    #[command(subcommand)]
+    control: Option<TransferCommand>,
+    #[command(flatten)]
+    start: RebalanceArgs,
+}
+
+subcommands! {
+    TransferCommand {
+        Status(ops::RunningOpsArgs),
+        Pause(ops::PauseArgs),
+        Resume(ops::ResumeArgs),
+        Throttle(ops::ThrottleArgs),
+    }
+}
+
+impl Dispatch for RebalanceCommand {
+    fn properties(&self) -> Properties {
+        self.control.as_ref().map_or(RebalanceArgs::PROPERTIES, Dispatch::properties)
+    }
+
+    fn validate(&self) -> Result<(), Failure> {
+        if self.control.is_some() && self.start != RebalanceArgs::default() {
+            return Err(Failure::usage(
+                "the options of `kvctl rebalance` do not apply to its subcommands",
+            )
+            .state("nothing was run")
+            .advice("omit the options or the subcommand"));
+        }
+        Ok(())
+    }
+
+    fn start<'a>(self, settings: &'a Settings, connection: &'a Connection) -> CommandFuture<'a> {
+        match self.control {
+            Some(command) => command.start(settings, connection),
+            None => self.start.start(settings, connection),
+        }
+    }
+
+    fn collect_schemas(definition: &clap::Command, path: &str, found: &mut Vec<(String, Schema)>) {
+        RebalanceArgs::collect_schemas(definition, path, found);
+        TransferCommand::collect_schemas(definition, path, found);
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Args)]
+struct RebalanceArgs {
     /// Skip rebalancing if no node deviates from its fair share of the data by more than this
     /// percentage, such as 5%
     #[arg(long, value_name = "SHARE", value_parser = parse_ratio)]
-    pub threshold: Option<f64>,
-    /// Maximum inbound transfer rate per node, such as 60MiB/s
-    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
-    pub throttle: Option<u64>,
+    threshold: Option<f64>,
     #[command(flatten)]
-    pub apply: ApplyOptions,
+    apply: ApplyOptions,
 }
 
 impl Run for RebalanceArgs {
@@ -44,8 +92,7 @@ impl Run for RebalanceArgs {
             }
         }
         let changes = vec![ChangeKind::Rebalance(v1::Rebalance {})];
-        propose::plan_and_apply(settings, connection, changes, None, self.apply, self.throttle)
-            .await
+        propose::plan_and_apply(settings, connection, changes, None, self.apply).await
     }
 }
 

@@ -101,8 +101,7 @@ pub(super) async fn print_empty_plan(
 ) -> Result<Exit, Failure> {
     print_note(settings, reason);
     let plan = Plan::empty(view);
-    propose::review_and_apply(settings, connection, view, &plan, PlanOrigin::Command, apply, None)
-        .await
+    propose::review_and_apply(settings, connection, view, &plan, PlanOrigin::Command, apply).await
 }
 
 /// Returns the name of the node that a line of an operation removes.

@@ -22,6 +22,9 @@ use std::time::{Duration, Instant};
 /// Maximum number of transfers listed under the progress bar.
 const MOVES_SHOWN: usize = 3;
 
+/// How long an operation that transfers no data can take before its progress is displayed.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
 /// Waits until an operation has ended and returns its final state.
 pub(crate) async fn wait_for_op(
     settings: &Settings,
@@ -36,11 +39,14 @@ pub(crate) async fn wait_for_op(
     settings
         .interrupt_notice
         .set(format!("{} is still running; to wait for it again: {again}", op.id));
-    let mut display = WaitDisplay::new(settings, &op);
+    let (started, mut display) = (Instant::now(), None);
     let mut poller = Poller::new(settings.wait_timeout);
     let mut stall = StallTimer::new(&op);
     while !is_over(&op) {
-        display.show(settings, &op);
+        let is_slow = op.state() == OpState::Paused || started.elapsed() >= QUIET_PERIOD;
+        if op.copies_total > 0 || is_slow || display.is_some() {
+            display.get_or_insert_with(|| WaitDisplay::new(settings, &op)).show(settings, &op);
+        }
         if stall.stalled_for(&op) >= stall_timeout {
             return Err(stall_error(settings, &op, stall_timeout));
         }
@@ -53,7 +59,6 @@ pub(crate) async fn wait_for_op(
             op = now;
         }
     }
-    display.end();
     Ok(op)
 }
 
@@ -127,7 +132,7 @@ impl WaitDisplay {
             ),
         );
         if op.state() == OpState::Paused {
-            print_note(settings, &op_view::format_paused_message(op));
+            print_note(settings, op_view::PAUSED_MESSAGE);
         }
         Self::Lines(LineThrottle::new())
     }
@@ -149,18 +154,14 @@ impl WaitDisplay {
             Self::Hidden => {}
         }
     }
-
-    fn end(&self) {
-        if let Self::Bar(bar) = self {
-            bar.finish_and_clear();
-        }
-    }
 }
 
 impl Drop for WaitDisplay {
     /// Clears the progress bar so that it does not interfere with later output.
     fn drop(&mut self) {
-        self.end();
+        if let Self::Bar(bar) = self {
+            bar.finish_and_clear();
+        }
     }
 }
 
@@ -180,7 +181,7 @@ fn format_bar_message(settings: &Settings, op: &Op) -> String {
     let amounts = op_view::format_progress_details(op);
     match op.stuck.first() {
         _ if op.state() == OpState::Paused => {
-            format!("{amounts}  {sign} {}", op_view::format_paused_message(op))
+            format!("{amounts}  {sign} {}", op_view::PAUSED_MESSAGE)
         }
         None => amounts,
         Some(first) => {

@@ -52,14 +52,17 @@ async fn start_truncation(
     let changes = vec![Change { change: Some(change::Change::TruncateKeyspace(keyspace.into())) }];
     let mut attempts = 0;
     loop {
-        let plan =
-            plans::create_plan(&daemon.planner, MakePlanRequest { changes: changes.clone() });
+        let plan = plans::create_plan(
+            &daemon.planner,
+            MakePlanRequest { changes: changes.clone(), bytes_per_second: None },
+        );
         let mut request = Request::new(ApplyPlanRequest {
             digest: plan.await.map_err(|failure| to_error(&failure))?.digest,
             changes: changes.clone(),
             op_id: String::new(),
             by: "FLUSHDB".into(),
             force: vec!["data-loss".into()],
+            bytes_per_second: None,
         });
         *request.extensions_mut() = extensions.clone();
         let status = match AdminService::new(Arc::clone(daemon)).apply_plan(request).await {

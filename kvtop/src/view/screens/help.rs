@@ -76,8 +76,6 @@ fn build_help_lines(app: &App) -> Vec<String> {
         ("fsync", "mean time to write and sync a commit group".into()),
         ("rtt", "recent round-trip time from the connected node".into()),
         ("put/s", "puts and deletes   p50, p99: over 10 s (per node: last sample)".into()),
-        ("switched", "partitions that are read from their new replicas".into()),
-        ("closed", "partitions whose old replicas have been released".into()),
         (
             "rates",
             format!(

@@ -422,25 +422,14 @@ fn format_progress(op: &Op) -> String {
     }
 }
 
-/// Formats an operation's transfer rate, rate limit, ETA and layout transition counts on one line.
+/// Formats an operation's transfer rate, rate limit and ETA on one line.
 /// Parts that do not fit are omitted.
 fn format_rate_line(op: &Op, max_width: usize) -> String {
     let bound = match op.throttle {
         0 => "no limit".to_owned(),
         throttle => format!("limit {}/s per node", bytes(throttle)),
     };
-    let parts = [
-        format!("{}/s, {bound}", bytes(op.bytes_per_second)),
-        format_eta(op),
-        match op.transitions_total {
-            0 => String::new(),
-            total => format!("switched {}/{total}", op.transitions_flipped),
-        },
-        match op.transitions_total {
-            0 => String::new(),
-            total => format!("closed {}/{total}", op.transitions_closed),
-        },
-    ];
+    let parts = [format!("{}/s, {bound}", bytes(op.bytes_per_second)), format_eta(op)];
     let mut text = String::new();
     for part in parts.into_iter().filter(|part| !part.is_empty()) {
         let longer = if text.is_empty() { part } else { format!("{text}   {part}") };

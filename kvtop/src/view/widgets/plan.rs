@@ -3,7 +3,7 @@
 use super::status_text::TextLines;
 use crate::state::Severity;
 use crate::view::theme::severity_symbol;
-use proto::plan::{facts, losses, node_row, nodes_by_change, zone_rows};
+use proto::plan::{facts, keeps_placement, losses, node_row, nodes_by_change, zone_rows};
 use proto::v1::Plan;
 
 /// Maximum number of rows in each table of a plan.
@@ -27,6 +27,9 @@ pub(crate) fn format_plan_lines(plan: &Plan) -> TextLines {
             (format!("{} {it}", severity_symbol(Severity::Critical)), Severity::Critical)
         }),
     );
+    if keeps_placement(plan) {
+        return text_lines;
+    }
     text_lines.push(plain(String::new()));
     let zones = zone_rows(plan, false);
     if !zones.is_empty() {

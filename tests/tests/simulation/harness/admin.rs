@@ -25,8 +25,11 @@ pub(in crate::simulation) async fn plan_and_apply(
     changes: Vec<Change>,
     force: &[&str],
 ) -> Result<Op, Status> {
-    let Plan { changes, digest, .. } =
-        client.admin().make_plan(MakePlanRequest { changes }).await?.into_inner();
+    let Plan { changes, digest, .. } = client
+        .admin()
+        .make_plan(MakePlanRequest { changes, bytes_per_second: None })
+        .await?
+        .into_inner();
     let force = force.iter().map(|it| (*it).to_owned()).collect();
     let request = ApplyPlanRequest { changes, digest, force, ..Default::default() };
     Ok(client.admin().apply_plan(request).await?.into_inner())
@@ -68,7 +71,7 @@ impl Simulation {
     }
 
     pub(in crate::simulation) fn plan_warnings(&self, change: Change) -> Vec<String> {
-        let request = MakePlanRequest { changes: vec![change] };
+        let request = MakePlanRequest { changes: vec![change], bytes_per_second: None };
         self.block_on(self.client(0).admin().make_plan(request)).unwrap().into_inner().warnings
     }
 

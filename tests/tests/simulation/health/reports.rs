@@ -83,7 +83,11 @@ fn plan_progress_and_eta_match_the_bytes_that_move() {
     let mut simulation = start_with_data();
     let changes = vec![wrap(Change::Add(simulation.start_blank_node()))];
     let plan = simulation
-        .block_on(simulation.client(0).call(MakePlanRequest { changes: changes.clone() }, None))
+        .block_on(
+            simulation
+                .client(0)
+                .call(MakePlanRequest { changes: changes.clone(), bytes_per_second: None }, None),
+        )
         .unwrap();
     let id = simulation.apply(changes, &[]).unwrap();
     let samples = [0.25, 0.5, 0.75].map(|ratio| {

@@ -308,7 +308,10 @@ fn a_cluster_without_regions_gains_a_name_and_a_second_region() {
     simulation.apply(added.into(), &[]).unwrap();
     simulation.wait_until_connected();
     simulation.wait_until_settled();
-    let request = MakePlanRequest { changes: vec![set_regions("strict", "eu=3,us=3")] };
+    let request = MakePlanRequest {
+        changes: vec![set_regions("strict", "eu=3,us=3")],
+        bytes_per_second: None,
+    };
     let transfers = eventually("the plan to estimate the transfer", || {
         let plan = simulation.block_on(simulation.client(0).admin().make_plan(request.clone()));
         Some(plan.unwrap().into_inner().region_transfers)
@@ -336,7 +339,7 @@ fn removing_a_dead_region_reports_the_writes_at_risk() {
     simulation.put_keys(EU, &local, 20..40).unwrap();
     let mut changes = vec![set_regions("default", "eu=3,us=3")];
     changes.extend(["n7", "n8", "n9"].map(|name| make_remove_change(name, true)));
-    let request = MakePlanRequest { changes: changes.clone() };
+    let request = MakePlanRequest { changes: changes.clone(), bytes_per_second: None };
     let plan =
         simulation.block_on(simulation.client(0).admin().make_plan(request)).unwrap().into_inner();
     assert!(plan.warnings.iter().any(|it| it.contains("region ap")), "{:?}", plan.warnings);
@@ -360,9 +363,15 @@ fn a_region_is_still_needed_while_its_keyspaces_move_out() {
     let ap = view.into_inner().regions.into_iter().find(|region| region.name == "ap").unwrap();
     assert!(ap.needed_by.contains(&"locks".to_owned()), "{ap:?}");
     let changes = Vec::from(["n7", "n8", "n9"].map(|name| make_remove_change(name, true)));
-    let plan = eventually("the region to be reported down", || {
-        simulation.block_on(admin.make_plan(MakePlanRequest { changes: changes.clone() })).ok()
-    });
+    let plan =
+        eventually("the region to be reported down", || {
+            simulation
+                .block_on(admin.make_plan(MakePlanRequest {
+                    changes: changes.clone(),
+                    bytes_per_second: None,
+                }))
+                .ok()
+        });
     let plan = plan.into_inner();
     assert!(plan.forces.contains(&"second-majority".to_owned()), "{plan:?}");
     assert!(plan.warnings.iter().any(|it| it.contains("region ap")), "{:?}", plan.warnings);

@@ -283,14 +283,14 @@ async fn submit(via: usize, request: Request, force: &[&str]) -> Submission {
         return Submission::Refused;
     };
     let changes = vec![v1::Change { change: Some(request) }];
-    let v1::Plan { changes, digest, .. } = match admin.make_plan(MakePlanRequest { changes }).await
-    {
-        Ok(plan) => plan.into_inner(),
-        Err(status) => {
-            report::log(format_args!("change refused: {}", status.message()));
-            return Submission::Refused;
-        }
-    };
+    let v1::Plan { changes, digest, .. } =
+        match admin.make_plan(MakePlanRequest { changes, bytes_per_second: None }).await {
+            Ok(plan) => plan.into_inner(),
+            Err(status) => {
+                report::log(format_args!("change refused: {}", status.message()));
+                return Submission::Refused;
+            }
+        };
     let force = force.iter().map(|it| (*it).to_owned()).collect();
     match admin.apply_plan(ApplyPlanRequest { changes, digest, force, ..Default::default() }).await
     {

@@ -56,7 +56,10 @@ impl Responder {
     fn apply(&mut self, simulation: &Simulation, via: usize, changes: Vec<Change>) -> bool {
         let mut admin = simulation.client(via).admin();
         let outcome = simulation.block_on(async {
-            let plan = admin.make_plan(MakePlanRequest { changes }).await?.into_inner();
+            let plan = admin
+                .make_plan(MakePlanRequest { changes, bytes_per_second: None })
+                .await?
+                .into_inner();
             let (changes, digest, force) =
                 (plan.changes.clone(), plan.digest.clone(), plan.forces.clone());
             let mut request = ApplyPlanRequest { changes, digest, force, ..Default::default() };

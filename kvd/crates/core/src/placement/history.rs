@@ -524,6 +524,13 @@ impl History {
         next
     }
 
+    /// Returns the history with another rate limit. With `None`, each node uses its own configuration.
+    pub fn with_rate_limit(&self, bytes_per_second: Option<u64>) -> Self {
+        let mut next = self.with_control(None, None);
+        next.control.bytes_per_second = bytes_per_second;
+        next
+    }
+
     fn ids(&self) -> impl Iterator<Item = LayoutId> {
         self.layouts.iter().map(|layout| layout.id())
     }

@@ -100,9 +100,18 @@ impl Draft {
             self.intent.check_protocol_levels(node)?;
             build_child_layout(history, &self.intent, note.encode_to_vec())
         };
-        let id =
-            commit::commit_layout(node, CommitOptions { is_cancellation, ..options }, &build_child)
-                .await?;
+        // The limit precedes the layout, so that no node fetches data without it.
+        let (limit, previous_limit) =
+            (self.intent.bytes_per_second, self.cluster.history.control().bytes_per_second);
+        if limit.is_some() {
+            set_rate_limit(node, limit).await?;
+        }
+        let options = CommitOptions { is_cancellation, ..options };
+        let committed = commit::commit_layout(node, options, &build_child).await;
+        if limit.is_some() && committed.is_err() {
+            set_rate_limit(node, previous_limit).await?;
+        }
+        let id = committed?;
         if is_cancellation {
             // Resume rebalancing, because a paused operation cannot be reverted.
             let resumed = |history: &History| history.with_control(Some(false), None);
@@ -111,6 +120,13 @@ impl Draft {
         }
         Ok(id)
     }
+}
+
+async fn set_rate_limit(node: &Arc<Node>, bytes_per_second: Option<u64>) -> Result<(), Failure> {
+    let update = |history: &History| Ok(Some(history.with_rate_limit(bytes_per_second)));
+    exchange::update_history(node, update).await?;
+    exchange::push_to_peers(node).await;
+    Ok(())
 }
 
 fn build_child_layout(

@@ -98,12 +98,14 @@ pub(super) fn build_plan(
     warnings.extend(describe_unchecked_disks(cluster, &moved, sizes));
     warnings.extend(describe_full_disks(child, sizes, &nodes));
     warnings.extend(zones::build_spread_warnings(layout, child));
+    warnings.extend(describe_cancelled_joins(cluster, intent, child));
     warnings.extend(build_pause_warning(cluster, intent, &moved));
 
     let live_now = min_live_copies(history, &members.up, &[]);
     let live_copies = forecast_live_copies(history, child, &members.up, &intent.dead);
     let least_live = live_copies.values().map(|copies| copies.min.into()).fold(live_now, u32::min);
-    let bytes_per_second = planner.rebalancer.rate_limit();
+    let bytes_per_second =
+        intent.bytes_per_second.unwrap_or_else(|| planner.rebalancer.rate_limit());
 
     Ok(Plan {
         digest: child.id().to_bytes().to_vec().into(),
@@ -189,6 +191,23 @@ fn list_region_transfers(child: &Layout, moved: &DataMovement) -> Vec<v1::Region
         .collect()
 }
 
+/// Names the joining nodes that a cancellation removes. Their identities cannot be used again.
+fn describe_cancelled_joins(
+    cluster: &Cluster,
+    intent: &ResolvedChanges,
+    child: &Layout,
+) -> Option<String> {
+    if intent.cancels.is_empty() {
+        return None;
+    }
+    let members = cluster.layout.members().iter().map(|member| &member.uid);
+    format_names(
+        &cluster.names_of(members.filter(|uid| child.member(**uid).is_none())),
+        " will leave the cluster and exit; to add it again, start it with an empty data directory",
+        " will leave the cluster and exit; to add them again, start them with empty data directories",
+    )
+}
+
 fn build_pause_warning(
     cluster: &Cluster,
     intent: &ResolvedChanges,
@@ -198,7 +217,7 @@ fn build_pause_warning(
         return None;
     }
     let warning = if intent.cancels.is_empty() {
-        "rebalancing is paused, so this operation will wait until you run: kvctl ops resume OP"
+        "rebalancing is paused, so this operation will wait until you run: kvctl rebalance resume"
     } else {
         "rebalancing is paused; applying this plan resumes it"
     };
@@ -280,7 +299,9 @@ fn build_plan_nodes(
         let (before, held) = slot.map_or((0, 0), |at| (copies[at] * finer, bytes[at]));
         let (after, holds) = slot_after.map_or((0, 0), |at| (copies_after[at], bytes_after[at]));
         let disk = sizes.disks.get(&uid);
-        let grows = sizes.estimate_disk_bytes(holds.saturating_sub(held));
+        // During an operation, a node still stores replicas that the layout assigns to others.
+        let incoming = moved.bytes.get(&uid).copied().unwrap_or(0);
+        let grows = sizes.estimate_disk_bytes(holds.saturating_sub(held).min(incoming));
         let fair = slot_after.map_or(0.0, |at| fair_copies[at] / total_after);
         nodes.push(PlanNode {
             node: member.name.clone(),

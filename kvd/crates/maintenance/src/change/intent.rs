@@ -13,6 +13,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout, Member, RegionId, RemovedNode, Table, TableKey};
 use kvd_net::errors::{self, Failure};
+use proto::shell::quoted;
 use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetNode, change};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -125,8 +126,15 @@ async fn resolve_change(
             intent.changes.push(Change::Add(member));
         }
         change::Change::Remove(requested) => {
-            let (uid, member) =
-                resolve_leaving_node(node, cluster, index, &requested.node, requested.dead)?;
+            let command = format!("kvctl nodes remove {}", requested.node);
+            let (uid, member) = resolve_leaving_node(
+                node,
+                cluster,
+                index,
+                &requested.node,
+                requested.dead,
+                &command,
+            )?;
             intent.lines.push(format!(
                 "- {}{}",
                 requested.node,
@@ -143,10 +151,17 @@ async fn resolve_change(
             intent.changes.push(Change::Remove { uid, lost: requested.dead });
         }
         change::Change::Replace(requested) => {
-            let (uid, before) =
-                resolve_leaving_node(node, cluster, index, &requested.node, requested.dead)?;
-            let before = before.ok_or_else(|| errors::node_not_found(&requested.node))?;
             let mut with = requested.with.clone().unwrap_or_default();
+            let command = format_replace_command(&requested.node, &with);
+            let (uid, before) = resolve_leaving_node(
+                node,
+                cluster,
+                index,
+                &requested.node,
+                requested.dead,
+                &command,
+            )?;
+            let before = before.ok_or_else(|| errors::node_not_found(&requested.node))?;
             if with.zone.is_empty() {
                 with.zone.clone_from(&before.zone);
             }
@@ -282,12 +297,14 @@ async fn resolve_joining_node(
 }
 
 /// Looks up the node to remove. If `dead` is set, the node must be down. Otherwise, it must be up.
+/// `command` is the requested change as a command line, for the advice in an error.
 fn resolve_leaving_node(
     node: &Arc<Node>,
     cluster: &Cluster,
     index: &MemberIndex<'_>,
     name: &str,
     dead: bool,
+    command: &str,
 ) -> Result<(Uid, Option<Member>), Failure> {
     let found = match index.by_name.get(name).copied() {
         Some(member) => (member.uid, Some(member.clone())),
@@ -309,8 +326,8 @@ fn resolve_leaving_node(
         (false, false) => Err(errors::plan_rejected(
             format!("{name} is not up and cannot hand off its data"),
             &format!(
-                "start the node, or remove or replace it with --dead and review the data loss in \
-                 the plan\nkvctl nodes remove {name} --dead --dry-run"
+                "start the node, or add --dead and review the data loss in the plan\n\
+                 {command} --dead --dry-run"
             ),
         )),
         _ => Ok(found),
@@ -467,6 +484,18 @@ fn build_current_placement(
 }
 
 // === Conversions and descriptions ===
+
+fn format_replace_command(name: &str, with: &NewMember) -> String {
+    let member = quoted(&format!("{}={}", with.name, with.address));
+    let mut command = format!("kvctl nodes replace {name} --with {member}");
+    if !with.zone.is_empty() {
+        command += &format!(" --zone {}", quoted(&with.zone));
+    }
+    if with.weight > 0 {
+        command += &format!(" --weight {}", with.weight);
+    }
+    command
+}
 
 fn build_remove_node(name: &str, dead: bool) -> RemoveNode {
     RemoveNode { node: name.to_owned(), dead }

@@ -26,10 +26,14 @@ const FORCE_MINORITY: &str = "minority";
 /// Creates a plan that describes the effects of the requested changes.
 #[boxed]
 pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
-    Ok(create_draft(planner, request.changes).await?.plan)
+    Ok(create_draft(planner, request.changes, request.bytes_per_second).await?.plan)
 }
 
-async fn create_draft(planner: &Planner, changes: Vec<v1::Change>) -> Result<Draft, Failure> {
+async fn create_draft(
+    planner: &Planner,
+    changes: Vec<v1::Change>,
+    bytes_per_second: Option<u64>,
+) -> Result<Draft, Failure> {
     let mut cluster = planner.node.cluster()?;
     let mut intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
     // Removing such a peer would turn this node into a second cluster with the same ID.
@@ -53,6 +57,7 @@ async fn create_draft(planner: &Planner, changes: Vec<v1::Change>) -> Result<Dra
         cluster = Arc::new(cluster.without_provisional());
         intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
     }
+    intent.bytes_per_second = bytes_per_second;
     Draft::new(planner, cluster, intent, changes).await
 }
 
@@ -122,7 +127,7 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     let node = &planner.node;
     let is_forced = request.force.iter().any(|it| it == FORCE_MINORITY)
         || (!request.changes.is_empty() && request.changes.iter().all(is_address_change));
-    let draft = create_draft(planner, request.changes).await?;
+    let draft = create_draft(planner, request.changes, request.bytes_per_second).await?;
     let Draft { cluster, intent, plan, .. } = &draft;
     if plan.digest != request.digest {
         let ring = cluster.layout.depth();

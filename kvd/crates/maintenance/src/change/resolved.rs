@@ -41,6 +41,8 @@ pub(super) struct ResolvedChanges {
     /// placement tables.
     pub cancels: String,
     pub base: Option<(Vec<Member>, BTreeMap<TableKey, Table>)>,
+    /// The requested transfer rate limit per node.
+    pub bytes_per_second: Option<u64>,
 }
 
 impl ResolvedChanges {

@@ -241,7 +241,7 @@ impl Clients {
             Vec::from_iter(changes.iter().map(|it| v1::Change { change: Some(it.clone()) }));
         // Another worker's change can make the plan stale.
         let op = eventually("the plan to be applied", || {
-            let request = MakePlanRequest { changes: changes.clone() };
+            let request = MakePlanRequest { changes: changes.clone(), bytes_per_second: None };
             let plan = self.runtime.block_on(admin.make_plan(request)).ok()?.into_inner();
             if plan.lines.is_empty() {
                 return Some(None);
