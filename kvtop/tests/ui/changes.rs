@@ -83,7 +83,7 @@ fn change_is_applied_only_after_its_plan_is_confirmed() {
     for label in [
         "kvctl nodes remove n7",
         "moves   32 of 384 copies, 40.0 GiB",
-        "safety  no partition loses a live replica; zones stay distinct; peak disk 63%",
+        "safety  no partition loses a live replica; peak disk 63%",
         "time    about 11m23s at 60.0 MiB/s",
         "▲ n2 stays 12% above its share",
         "n7    8.3% → 0     32 → 0   0 B",

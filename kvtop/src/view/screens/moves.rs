@@ -43,11 +43,11 @@ const FINISHED_TITLE: &str = "Finished operations, newest first";
 
 const PAIR_COLUMNS: [Column<PairRow>; 6] = [
     Column::left("from → to", 0, 9, format_node_pair_cell),
-    Column::right("moved", 1, 6, format_replicas_cell).with_meter(|row, _| {
+    Column::right("copies", 1, 6, format_replicas_cell).with_meter(|row, _| {
         let ratio = row.pair.copies_done as f64 / row.pair.copies_total.max(1) as f64;
         Some(Meter { ratio, hue: Hue::for_name(&row.pair.from) })
     }),
-    Column::right("done/total", 4, 10, format_bytes_cell),
+    Column::right("data", 4, 10, format_bytes_cell),
     Column::right("rate", 2, 8, format_rate_cell),
     Column::right("ETA", 3, 6, format_eta_cell),
     Column::left("state", 0, 16, format_transfer_state_cell).with_status_color(),
@@ -119,7 +119,7 @@ pub(crate) fn format_operations_summary(
 
 fn format_summary_progress(op: &OpSummary) -> String {
     let percent = (summary_progress(op).unwrap_or(0.0) * 100.0) as u64;
-    format!("{percent}%, {}/{} replicas verified", op.copies_done, op.copies_total)
+    format!("{percent}%, {}/{} copies", op.copies_done, op.copies_total)
 }
 
 /// Returns the name of an operation state.
@@ -149,7 +149,7 @@ fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
         (format!("{MOVING} {}", op.id), Severity::Ok),
         (
             format!(
-                "{} {}/{} replicas",
+                "{} {}/{} copies",
                 format_percent_complete(op),
                 op.copies_done,
                 op.copies_total
@@ -289,11 +289,11 @@ fn render_running_operation(
         .offset(context.app.moves_scroll)
         .render(inside, buf);
 
-    let inside = pane::render("Share of replicas: before, now, after", theme, shares_pane, buf);
+    let inside = pane::render("Share: before, now, after", theme, shares_pane, buf);
     StatusText::new(truncate_share_lines(shares, share_lines), theme).render(inset(inside), buf);
 
     let waiting = op.nodes.iter().map(|node| node.waiting).fold(0, u64::saturating_add);
-    let title = format!("Queue: {waiting} replicas not yet verified");
+    let title = format!("Queue: {waiting} copies");
     StatusText::new(queue, theme).render(inset(pane::render(&title, theme, queue_pane, buf)), buf);
 
     render_finished_ops(context, pane::render(FINISHED_TITLE, theme, finished_pane, buf), buf);
@@ -414,7 +414,7 @@ fn format_progress(op: &Op) -> String {
         (0, total) => format!("{}/{total} partitions", op.transitions_closed),
         (total, _) => {
             format!(
-                "{}/{total} replicas  {}",
+                "{}/{total} copies  {}",
                 op.copies_done,
                 format_byte_progress(op.bytes_done, op.bytes_total)
             )
@@ -493,7 +493,7 @@ fn truncate_share_lines(mut shares: TextLines, height: u16) -> TextLines {
 fn build_queue_lines(op: &Op) -> TextLines {
     let begun: usize = op.pairs.iter().map(|pair| pair.moving.len()).sum();
     let command = match op.state() {
-        OpState::Paused => format!("kvctl ops resume {}", op.id),
+        OpState::Paused => "kvctl rebalance resume".to_owned(),
         _ => format!("kvctl ops show {}", op.id),
     };
     vec![(format!("{begun} transfers active   {command}"), Severity::Ok)]

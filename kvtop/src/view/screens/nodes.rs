@@ -119,7 +119,7 @@ fn format_detail_line(node: &Node, now: Millis, max_width: usize) -> String {
             .map_or_else(|| seen.why.clone(), |uptime| format!("up for {}", format_millis(uptime))),
         format!("zone {}", proto::region::format_zone(&seen.region, &seen.zone)),
         format!("weight {}", seen.weight),
-        format!("{} replicas", node.ownership().copies),
+        format!("{} copies", node.ownership().copies),
         format!("kvd {}", if seen.version.is_empty() { UNKNOWN } else { &seen.version }),
     ];
     let mut text = format!("{}  {}", seen.name, seen.address);

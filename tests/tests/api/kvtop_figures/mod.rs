@@ -508,7 +508,7 @@ impl Scenario {
             ),
         );
         found.compare("after", &share_row["after"], Expected::near(self.truth.share(5), 0.051));
-        found.require(moves, &format!("/{all} replicas"));
+        found.require(moves, &format!("/{all} copies"));
         assert_eq!(found.0, [""; 0], "{}{}{}", lag.text, ring.text, moves.text);
     }
 }
