@@ -22,8 +22,8 @@ pub(crate) struct ApplyOptions {
     /// name, kvctl waits for the existing operation instead of starting another
     #[arg(long, value_name = "NAME", value_parser = parse_op_id)]
     pub op_id: Option<String>,
-    /// Maximum rate at which each node receives data, such as 60MiB/s, or `none`. It applies until
-    /// all operations have finished
+    /// Maximum rate at which each node receives data, such as 60MiB/s. `none` and 0 mean no limit. The
+    /// limit applies to all operations until they have finished
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub throttle: Option<u64>,
     /// Print the operation ID and return without waiting for completion

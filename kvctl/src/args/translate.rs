@@ -356,8 +356,10 @@ mod tests {
     #[test]
     fn nouns_that_are_also_verbs_have_no_default_and_all_others_are_read_only() {
         let root = Cli::command();
-        for noun in
-            root.get_subcommands().filter(|noun| noun.has_subcommands()).map(Command::get_name)
+        for noun in root
+            .get_subcommands()
+            .filter(|noun| noun.is_subcommand_required_set())
+            .map(Command::get_name)
         {
             let parsed = Cli::try_parse_from(translate_line(noun).args);
             let is_verb = ["repair", "scrub", "compact", "gc", "backup"].contains(&noun);

@@ -317,7 +317,8 @@ fn cancellation_plan_matches_what_the_cancellation_does() {
     assert!(joining.wait_for_exit().success());
     assert_eq!(measure_holders(&cluster, &keys), before);
     assert_eq!(number(&plan["bytes_moved"]), 0);
-    assert_contains(&text, "moves    nothing");
+    let copies = plan["nodes"].as_array().unwrap().iter().map(|node| number(&node["copies"]));
+    assert_eq!(Vec::from_iter(copies), [keys.len(), keys.len(), keys.len(), 0], "{text}");
     for node in plan["nodes"].as_array().unwrap() {
         assert!(
             node["disk_ratio"].is_f64() && node["disk_ratio_after"] == node["disk_ratio"],
@@ -389,4 +390,22 @@ fn plan_that_moves_nothing_has_only_its_change() {
     assert_eq!(plan.lines().count(), 2, "{plan}");
     let result = kvctl(&cluster, "keyspaces set default --rate-max 500 --yes");
     assert_eq!(Vec::from_iter(result.lines().skip(1)), Vec::from_iter(plan.lines().skip(1)));
+}
+
+#[test]
+fn plan_warns_if_a_new_size_limit_is_already_exceeded() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client(0);
+    put(&cluster, &client, "default", "large", vec![7; 2 << 20], None).unwrap();
+    let plan =
+        |limit| kvctl(&cluster, &format!("keyspaces set default --size-max {limit} --dry-run"));
+    eventually("the size to be known", || {
+        plan("1MiB").contains("stores about 2.0 MiB").then_some(())
+    });
+    assert!(!plan("3MiB").contains("rejected"));
+
+    kvctl(&cluster, "keyspaces set default --size-max 1MiB --yes");
+    eventually("a rejected put", || {
+        put(&cluster, &client, "default", "small", vec![7], None).err()
+    });
 }

@@ -45,6 +45,9 @@ fn join_replacement_and_removal_start_throttled_and_can_be_controlled() {
             assert_eq!((&running[0]["op"], &running[0]["state"]), (&json!(id), &json!(state)));
             assert_eq!(running[0]["throttle_bytes_per_second"], limit, "{command}");
         }
+        let other = kvctl(&cluster, "keyspaces set default --ttl 1h --throttle 9MiB/s --dry-run");
+        assert!(other.contains(&format!("the rate limit also applies to {id}")), "{other}");
+
         kvctl(&cluster, "rebalance resume");
         kvctl(&cluster, &format!("ops wait {id}"));
         assert_eq!(kvctl_json(&cluster, "rebalance status"), json!([]));

@@ -251,7 +251,7 @@ pub(crate) fn format_progress_details(op: &Op) -> String {
     parts.join("  ")
 }
 
-/// Formats a one-line progress report, such as `op-7f3a 62% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s
+/// Formats a one-line progress report, such as `op-7f3a 62% copies=48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s
 /// stuck=1`.
 pub(crate) fn format_progress_line(op: &Op) -> String {
     let mut text = format!("{} {}%", op.id, progress_percent(op));
@@ -259,7 +259,7 @@ pub(crate) fn format_progress_line(op: &Op) -> String {
         let bytes = size_progress(op.bytes_done, op.bytes_total);
         let amounts = format!("{bytes} {}/s", size(op.bytes_per_second).replace(' ', ""));
         let amounts = amounts.replacen(' ', "", 1);
-        text += &format!(" {}/{} {amounts}", op.copies_done, op.copies_total);
+        text += &format!(" copies={}/{} {amounts}", op.copies_done, op.copies_total);
     }
     if op.eta_ms > 0 {
         text += &format!(" eta={}", duration::format(Duration::from_millis(op.eta_ms)));
@@ -333,6 +333,7 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
         OpState::Done if op.ended_at_ms == 0 && !has_failed(op) => {
             format!("{}  done, started {age} ago", op.id)
         }
+        OpState::Paused => format!("{}  paused, started {age} ago", op.id),
         _ => format!("{}  {} {age}", op.id, describe_state(op)),
     };
     if !op.by.is_empty() {
@@ -435,8 +436,7 @@ fn describe_state(op: &Op) -> &'static str {
         OpState::Done => "done in",
         OpState::Cancelled => "cancelled after",
         OpState::Running if op.provisional => "provisional for",
-        OpState::Paused => "paused, for",
-        OpState::Running | OpState::Unspecified => "running for",
+        OpState::Running | OpState::Paused | OpState::Unspecified => "running for",
     }
 }
 
@@ -574,7 +574,7 @@ pub(crate) mod tests {
     fn progress_line_shows_progress_rate_and_stalls() {
         assert_eq!(
             format_progress_line(&sample_op()),
-            "op-7f3a1b2c 63% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s stuck=3"
+            "op-7f3a1b2c 63% copies=48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s stuck=3"
         );
         let quorum = Op {
             id: "op-1".into(),

@@ -93,6 +93,7 @@ fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
         let for_ms = |ms: u64| duration::format(Duration::from_millis(ms));
         let eta = if op.eta_ms > 0 { for_ms(op.eta_ms) } else { "-".to_owned() };
         let rate = if over { "-".to_owned() } else { format!("{}/s", size(op.bytes_per_second)) };
+        let partitions = format!("{}/{}", op.transitions_closed, op.transitions_total);
         let is_aborted = op.state() == OpState::Cancelled || has_failed(op);
         let amount = |text: String| {
             if (is_aborted && op.bytes_done == 0) || op.copies_total == 0 {
@@ -118,7 +119,7 @@ fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
             op.by.as_str().into(),
             for_ms(now.saturating_sub(op.at_ms)).into(),
             op_view::user_given_name(op).unwrap_or("-").into(),
-            format!("{}/{}", op.transitions_closed, op.transitions_total).into(),
+            if over { Cell::from("-").with_tsv_text(&partitions) } else { partitions.into() },
             op.layout.as_ref().map_or_else(|| "-".into(), |layout| layout.depth.to_string().into()),
         ]);
     }

@@ -105,7 +105,7 @@ impl Run for RunningOpsArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kvctl rebalance pause\n  kvctl ops pause op-7f3a1b2c")]
 pub(crate) struct PauseArgs {
-    /// Do nothing if this operation has finished
+    /// Operation ID or name. The command affects all operations, unless this one has finished
     #[arg(value_name = "OP")]
     op: Option<String>,
 }
@@ -123,7 +123,7 @@ impl Run for PauseArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kvctl rebalance resume\n  kvctl ops resume op-7f3a1b2c")]
 pub(crate) struct ResumeArgs {
-    /// Do nothing if this operation has finished
+    /// Operation ID or name. The command affects all operations, unless this one has finished
     #[arg(value_name = "OP")]
     op: Option<String>,
 }
@@ -144,10 +144,10 @@ impl Run for ResumeArgs {
     after_help = "Examples:\n  kvctl rebalance throttle 30MiB/s\n  kvctl ops throttle op-7f3a1b2c none"
 )]
 pub(crate) struct ThrottleArgs {
-    /// Do nothing if this operation has finished
+    /// Operation ID or name. The command affects all operations, unless this one has finished
     #[arg(value_name = "OP")]
     op: Option<String>,
-    /// Maximum transfer rate per node, such as 60MiB/s. Use `none` to remove the limit
+    /// Maximum transfer rate per node, such as 60MiB/s. `none` and 0 remove the limit
     #[arg(value_name = "RATE", value_parser = parse_rate)]
     rate: u64,
 }
@@ -173,7 +173,7 @@ async fn control_transfers(
     if let Some(name) = name {
         let op = extract_op(send_action(connection, action, &name, rate).await?, &name)?;
         if is_over(&op) {
-            print_note(settings, &format!("{} has already ended", op.id));
+            print_note(settings, &format!("{} has already finished", op.id));
         }
         print_op(settings, &connection.fetch_overview().await?, &op)?;
         return Ok(Exit::Ok);

@@ -18,6 +18,7 @@ use crate::poller::Poller;
 use proto::env::filled;
 use proto::format::hex;
 use proto::op::is_over;
+use proto::prose::format_names;
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
@@ -169,12 +170,11 @@ pub(crate) async fn review_and_apply(
     origin: PlanOrigin,
     apply: &ApplyOptions,
 ) -> Result<Exit, Failure> {
+    let running = Vec::from_iter(view.ops.iter().map(|op| op.id.clone()));
+    let running = format_names(&running, "", "");
     let plan = &match apply.throttle {
-        // A saved plan has estimated its duration at another rate.
-        Some(bytes_per_second) if bytes_per_second != plan.bytes_per_second => {
-            Plan { bytes_per_second, duration_s: 0, ..plan.clone() }
-        }
-        _ => plan.clone(),
+        Some(rate) => add_rate_limit(plan.clone(), rate, running.as_deref()),
+        None => plan.clone(),
     };
     if apply.dry_run || plan.lines.is_empty() {
         plan_view::print(settings, &plan_view::wrap_in_envelope(view, plan), &view.name)?;
@@ -194,6 +194,11 @@ pub(crate) async fn review_and_apply(
             &format!("{} is provisional until a majority of the nodes is reachable", op.id),
         );
     }
+    let is_cancellation = plan.changes.iter().any(|change| matches!(change, Change::Cancel { .. }));
+    if let Some(running) = running.filter(|_| !is_over(&op) && !apply.no_wait && !is_cancellation) {
+        let note = format!("{} may not complete before {running}; --no-wait skips the wait", op.id);
+        print_note(settings, &note);
+    }
     let id = op.id.clone();
     let exit = finish_op(settings, connection, view, op, apply, true).await?;
     if exit == Exit::Ok && !apply.no_wait && plan.changes.iter().all(Change::can_be_undone) {
@@ -201,6 +206,16 @@ pub(crate) async fn review_and_apply(
         print_note(settings, &format!("to revert it: {undo}"));
     }
     Ok(exit)
+}
+
+/// Returns the plan as it runs with `--throttle`. `running` names the operations in progress.
+fn add_rate_limit(mut plan: Plan, bytes_per_second: u64, running: Option<&str>) -> Plan {
+    // A saved plan has estimated its duration at another rate.
+    if bytes_per_second != plan.bytes_per_second {
+        (plan.bytes_per_second, plan.duration_s) = (bytes_per_second, 0);
+    }
+    plan.warnings.extend(running.map(|ops| format!("the rate limit also applies to {ops}")));
+    plan
 }
 
 /// Displays the plan and asks the user to confirm it. Fails if the user declines, or if a failing

@@ -57,7 +57,10 @@ impl KeyspaceArg {
     fn resolve(self, settings: &Settings) -> Result<String, Failure> {
         match self.name {
             Some(name) if settings.has_keyspace_flag && name != settings.keyspace => {
-                let message = format!("two keyspaces are named: {name} and {}", settings.keyspace);
+                let message = format!(
+                    "conflicting keyspace arguments: {name} and --keyspace {}",
+                    settings.keyspace
+                );
                 Err(Failure::usage(message).state("nothing was run").advice("omit --keyspace"))
             }
             name => Ok(name.unwrap_or_else(|| settings.keyspace.clone())),
@@ -87,7 +90,7 @@ impl Run for ShowQuorumArgs {
 }
 
 /// Change a keyspace's N, R, W, consistency mode or regions. If N changes, an omitted R or W
-/// is adjusted to keep R + W > N where that held
+/// is adjusted to keep R + W > N if that held before
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("settings").required(true).multiple(true).args(ReplicationOptions::ARG_IDS),

@@ -80,7 +80,7 @@ pub(super) fn build_plan(
     if lines.is_empty() && moved.table_copies > 0 {
         lines.push("rebalance".into());
     }
-    let nodes = build_plan_nodes(cluster, child, &moved, sizes);
+    let nodes = build_plan_nodes(cluster, intent, child, &moved, sizes);
 
     // The most serious warnings come first.
     let mut warnings = build_loss_warnings(cluster, intent, &risks, &members.up);
@@ -89,6 +89,7 @@ pub(super) fn build_plan(
     if !lines.is_empty() {
         warnings.extend(build_availability_warnings(node, cluster, intent, child));
     }
+    warnings.extend(sizes.describe_exceeded_limits(layout, child));
     warnings.extend(build_fallback_warning(layout, child));
     if forces.iter().any(|check| check == FORCE_LOW_REPLICATION)
         || child.members().len() > layout.members().len()
@@ -275,18 +276,48 @@ pub(super) fn describe_full_disks(
     nodes.iter().filter_map(describe).collect()
 }
 
+/// Returns the number of copies that each node has before the change. For a cancellation, these are
+/// the copies that serve reads, because the layout includes transfers that have not happened.
+fn count_current_copies(
+    layout: &Layout,
+    intent: &ResolvedChanges,
+    child: &Layout,
+) -> BTreeMap<Uid, u32> {
+    let Some((members, tables)) = &intent.base else {
+        let uids = layout.members().iter().map(|member| member.uid);
+        return uids.zip(layout.total_copies_by_slot()).collect();
+    };
+    let mut copies = BTreeMap::new();
+    for (key, keyspaces) in child.count_keyspaces_by_table() {
+        // A keyspace that is newer than the cancelled operation can have a table of its own.
+        let (members, table) = match (tables.get(&key), layout.tables().get(&key)) {
+            (Some(table), _) => (&members[..], table),
+            (None, Some(table)) => (layout.members(), table),
+            (None, None) => continue,
+        };
+        let slots = (0..table.partitions() as u32).flat_map(|partition| table.row(partition));
+        for member in slots.filter_map(|slot| members.get(usize::from(*slot))) {
+            *copies.entry(member.uid).or_default() += keyspaces;
+        }
+    }
+    copies
+}
+
 fn build_plan_nodes(
     cluster: &Cluster,
+    intent: &ResolvedChanges,
     child: &Layout,
     moved: &DataMovement,
     sizes: &SizeEstimates,
 ) -> Vec<PlanNode> {
     let layout = &cluster.layout;
-    let (copies, copies_after) = (layout.total_copies_by_slot(), child.total_copies_by_slot());
+    let (copies, copies_after) =
+        (count_current_copies(layout, intent, child), child.total_copies_by_slot());
     let (bytes, bytes_after) =
         (sizes.estimate_stored_bytes(layout), sizes.estimate_stored_bytes(child));
     let fair_copies = compute_fair_copies(child);
-    let [total, total_after] = [&**layout, child].map(|layout| layout.total_copies() as f64);
+    let total: f64 = copies.values().map(|copies| f64::from(*copies)).sum();
+    let total_after = child.total_copies() as f64;
     let finer = 1_u32 << (child.partition_bits() - layout.partition_bits());
     let all: BTreeSet<Uid> =
         layout.members().iter().chain(child.members()).map(|member| member.uid).collect();
@@ -296,7 +327,8 @@ fn build_plan_nodes(
         let Some(member) = is.or(was) else { continue };
         let [slot, slot_after] = [layout.slot(uid), child.slot(uid)].map(|it| it.map(usize::from));
         // Scale to the new layout's partition count.
-        let (before, held) = slot.map_or((0, 0), |at| (copies[at] * finer, bytes[at]));
+        let before = copies.get(&uid).map_or(0, |copies| copies * finer);
+        let held = slot.map_or(0, |at| bytes[at]);
         let (after, holds) = slot_after.map_or((0, 0), |at| (copies_after[at], bytes_after[at]));
         let disk = sizes.disks.get(&uid);
         // During an operation, a node still stores replicas that the layout assigns to others.

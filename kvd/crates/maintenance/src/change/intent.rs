@@ -486,8 +486,8 @@ fn build_current_placement(
 // === Conversions and descriptions ===
 
 fn format_replace_command(name: &str, with: &NewMember) -> String {
-    let member = quoted(&format!("{}={}", with.name, with.address));
-    let mut command = format!("kvctl nodes replace {name} --with {member}");
+    let (new_name, address) = (quoted(&with.name), quoted(&with.address));
+    let mut command = format!("kvctl nodes replace {name} --with {new_name}={address}");
     if !with.zone.is_empty() {
         command += &format!(" --zone {}", quoted(&with.zone));
     }

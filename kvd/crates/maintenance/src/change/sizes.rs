@@ -92,6 +92,19 @@ impl SizeEstimates {
         sizes
     }
 
+    /// Describes each keyspace whose new size limit is below its estimated size.
+    pub(super) fn describe_exceeded_limits(&self, before: &Layout, after: &Layout) -> Vec<String> {
+        let describe = |(id, &bytes): (&KeyspaceId, &u64)| {
+            let (old, new) = (before.keyspace_by_id(*id)?, after.keyspace_by_id(*id)?);
+            let limit = new.quota.size_max_bytes;
+            (limit != old.quota.size_max_bytes && (1..bytes).contains(&limit)).then(|| {
+                let (name, size) = (&new.name, proto::format::size(bytes));
+                format!("keyspace {name} already stores about {size}, so its puts may be rejected")
+            })
+        };
+        self.keyspace_bytes.iter().filter_map(describe).collect()
+    }
+
     /// Adds the disk usage of the joining nodes to the estimates.
     pub(super) fn with_joining_disks(mut self, disks: &BTreeMap<Uid, DiskUsage>) -> Self {
         self.disks.extend(disks);
