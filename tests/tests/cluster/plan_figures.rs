@@ -330,7 +330,7 @@ fn cancellation_plan_matches_what_the_cancellation_does() {
         &text,
         "n4 will leave the cluster and exit; to add it again, start it with an empty",
     );
-    assert!(!joining.try_start(), "{}", joining.log());
+    joining.run_until_exit(); // it does not stay up with its old data directory
     std::fs::remove_dir_all(&joining.data_dir).unwrap();
     joining.start();
     kvctl(&cluster, &add);
