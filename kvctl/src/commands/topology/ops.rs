@@ -16,7 +16,7 @@ use crate::output::{Schema, print_note};
 use clap::Args;
 use proto::op::is_over;
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{Op, OpsAction};
+use proto::v1::{Op, OpState, OpsAction};
 use std::time::Duration;
 
 /// The documents of a command that controls transfers: the named operation, or all running ones.
@@ -172,8 +172,8 @@ async fn control_transfers(
     confirm_if_protected(settings, "controlling the data transfers").await?;
     if let Some(name) = name {
         let op = extract_op(send_action(connection, action, &name, rate).await?, &name)?;
-        if is_over(&op) {
-            print_note(settings, &format!("{} has already finished", op.id));
+        if op.state() == OpState::Done {
+            print_note(settings, &format!("{} has already finished; nothing was changed", op.id));
         }
         print_op(settings, &connection.fetch_overview().await?, &op)?;
         return Ok(Exit::Ok);
