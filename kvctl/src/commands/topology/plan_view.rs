@@ -112,6 +112,15 @@ pub(crate) fn describe_differences(previous: &Plan, current: &Plan) -> Vec<Strin
         let same = by_name.get(node.name.as_str()).copied();
         let after = same.map_or_else(|| "not in the plan".into(), describe_share_after);
         differ(&node.name, describe_share_after(node), after);
+        if let Some(same) = same {
+            let [was, now] = [node, same].map(|node| node.weight_after.to_string());
+            differ(&format!("{} weight", node.name), was, now);
+            differ(
+                &format!("{} zone", node.name),
+                node.zone_after.clone(),
+                same.zone_after.clone(),
+            );
+        }
     }
     let known = BTreeSet::from_iter(previous.nodes.iter().map(|node| node.name.as_str()));
     for node in current.nodes.iter().filter(|node| !known.contains(node.name.as_str())) {

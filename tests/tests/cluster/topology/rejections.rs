@@ -156,7 +156,7 @@ fn invalid_plans_are_rejected_and_repeated_applies_are_idempotent() {
     assert_exit_code(&apply, 4);
     let stderr = to_string_lossy(&apply.stderr);
     assert!(
-        stderr.contains("PLAN_STALE") && stderr.contains("n2"),
+        stderr.contains("PLAN_STALE") && stderr.contains("n2 weight: was 1; now 2"),
         "the error must name the difference: {stderr}"
     );
     wait_until_op_done(&cluster, &client, &done.id);
