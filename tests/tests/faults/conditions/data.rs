@@ -5,6 +5,8 @@ use super::{ALL_THREE, kvctl};
 use crate::faults::data_directory::{corrupt_value, make_marker_value};
 use kvd_conditions::Kind;
 use std::fs;
+use std::path::Path;
+use tests::eventually;
 use tests::process::{Cluster, Node, run, start_all};
 use tests::snapshots::{collect_tombstones, copy_node, roll_back};
 use tests::topology::{assert_exit_code, wait_until_all_up};
@@ -92,13 +94,29 @@ fn values_are_corrupt_on_every_replica() {
     observe(&cluster, 0).expect(Kind::CheckingLostKeys, "n4", "critical", &[]);
 }
 
+fn is_in_newest_segment(store: &Path, value: &str) -> bool {
+    let files = fs::read_dir(store).unwrap().map(|entry| entry.unwrap().file_name());
+    let newest = files.filter(|name| name.to_string_lossy().starts_with("log-")).max().unwrap();
+    memchr::memmem::find(&fs::read(store.join(newest)).unwrap(), value.as_bytes()).is_some()
+}
+
 /// The node's first scrape already includes the damage, so its counter never increases.
 #[test(needs(PROMTOOL))]
 fn damage_is_found_at_startup() {
     let mut cluster = Cluster::start(3);
-    put_markers(&cluster);
-    cluster.nodes[1].kill();
-    assert!(corrupt_value(&cluster.nodes[1].data_dir.join("store"), 0) > 0);
+    let store = cluster.nodes[1].data_dir.join("store");
+    // A node verifies only the values that it replays, and anti-entropy can cause a checkpoint.
+    eventually("a crash before the next checkpoint", || {
+        put_markers(&cluster);
+        cluster.nodes[1].kill();
+        if is_in_newest_segment(&store, &make_marker_value(0)) {
+            return Some(());
+        }
+        cluster.nodes[1].start();
+        wait_until_all_up(&cluster);
+        None
+    });
+    assert!(corrupt_value(&store, 0) > 0);
     cluster.nodes[1].start();
     observe(&cluster, 1).expect(Kind::CorruptionFound, "n2", "ok", ALL_THREE);
 }
