@@ -22,9 +22,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut code = tonic_prost_build::configure().bytes(".");
     // Box the large variants. `Call` and `Answer` are as large as their largest variant, and each
     // message is moved about a dozen times.
-    for (message, large) in
-        [("Call", &["beat", "coordinate"][..]), ("Answer", &["refused", "coordinate", "stats"][..])]
-    {
+    for (message, large) in [
+        ("Call", &["beat", "coordinate"][..]),
+        ("Answer", &["refused", "coordinate", "stats", "history"][..]),
+    ] {
         for field in large {
             code = code.boxed(format!(".kvd.v1.{message}.body.{field}"));
         }

@@ -19,6 +19,7 @@ use kvd_cluster::membership::{
     commit, consensus, exchange, levels, monitor, position, propagation, relocation, witness,
 };
 use kvd_cluster::node::data_loss;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::peer::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
@@ -49,10 +50,11 @@ use kvd_net::listener::session::InboundLink;
 use kvd_net::listener::{AcceptedConnections, ConnectionSource, Limits, Listener, Stream};
 use kvd_net::spans;
 use kvd_net::tls::Tls;
+use kvd_recorder::Recorder;
 use kvd_runtime::threads::ClientThreads;
 use kvd_runtime::{blocking, panics, platform, stderr, systemd, task};
 use kvd_storage::disk::{Disk, RealDisk};
-use kvd_storage::identity::{DataDirectory, STORE_DIR};
+use kvd_storage::identity::{DataDirectory, HISTORY_DIR, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
 use kvd_storage::{OpenError, Store, StoreOptions, shards};
 use proto::PEER_MESSAGE_BYTES_MAX;
@@ -377,11 +379,16 @@ pub(crate) fn restore_node(
     log_security_status(config, node.security.tls.as_deref());
     warn_if_over_memory_limit(config);
     exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
+    record_start(&node);
     position::pin(&node);
     start_data_loss_handling(&node, config)?;
     if has_raised_level && node.cluster().is_ok() {
         let level = node.features.active_level();
-        node.events.add(Level::Ok, format!("migrated to protocol level {level}"));
+        node.events.add(
+            EventCode::ProtocolLevel,
+            Level::Ok,
+            format!("migrated to protocol level {level}"),
+        );
     }
     addresses::restore_last_known(&node);
     levels::load_announcements(&node);
@@ -403,6 +410,19 @@ pub(crate) fn restore_node(
         }
     }
     Ok(node)
+}
+
+fn record_start(node: &Node) {
+    let text = format!("{} started kvd {}", node.name(), env!("CARGO_PKG_VERSION"));
+    if node.process.follows_crash {
+        node.events.add(
+            EventCode::UncleanStart,
+            Level::Degraded,
+            text + " after an unclean shutdown",
+        );
+    } else {
+        node.events.add(EventCode::NodeStarted, Level::Ok, text);
+    }
 }
 
 /// Fails if corruption has destroyed keys that may have no other replica. They would appear to be absent.
@@ -473,6 +493,15 @@ impl Services {
                 Err(anyhow!("storage stopped: {why}"))
             }
         };
+        let (level, cause) = match &outcome {
+            Ok(()) => (Level::Ok, String::new()),
+            Err(error) => (Level::Degraded, format!(": {error}")),
+        };
+        node.events.add(
+            EventCode::NodeStopping,
+            level,
+            format!("{} is stopping{cause}", node.name()),
+        );
         // To the service manager, a restart in the same process is not a stop.
         match node.store.damage().next_recorded().filter(|_| has_storage_failed) {
             Some(reason) => outcome = Err(DamageFound(reason).into()),
@@ -494,6 +523,7 @@ impl Services {
         health.close().await;
         // Connections that are still open after the timeout are dropped.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, futures_util::future::join_all(serving)).await;
+        daemon.recorder.finish().await;
         outcome
     }
 }
@@ -617,6 +647,8 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         Arc::clone(&node.admission).run_limit_adjustment(move || links.longest_round_trip()),
     );
     node.spawn(report_log_failures(Arc::clone(node)));
+    let recorder = Recorder::new(node, config.data_dir.join(HISTORY_DIR));
+    node.spawn(Arc::clone(&recorder).run());
     let scans = ScanExecutor::new(node, config.client_mib.bytes() as usize);
     let watches = WatchHub::new(node, &scans, config.watchers_max.get() as usize);
     node.spawn(Arc::clone(&watches).run());
@@ -633,6 +665,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         scrub,
         gc,
         usage,
+        recorder,
         reservations,
         redis: Arc::default(),
         planner,
@@ -718,7 +751,7 @@ async fn report_log_failures(node: Arc<Node>) {
             true => (Level::Degraded, format!("log lines are being dropped: {why}")),
             false => (Level::Ok, "logging has recovered".to_owned()),
         };
-        node.events.add(level, message);
+        node.events.add(EventCode::Logging, level, message);
         tokio::time::sleep(LOG_FAILURE_REPORT_INTERVAL).await; // a slow log reader can make the state flap
     }
 }
@@ -768,12 +801,7 @@ async fn reload_on_sighup(node: Arc<Node>, mut hangup: Signal) {
         // `reload` reports both success and failure in the node's event list.
         blocking::run_in_place(|| {
             let outcome = certs::reload(&node).map_err(tonic::Status::internal);
-            node.security.audit.record(
-                Caller::default(),
-                "reload certs by SIGHUP",
-                "",
-                outcome.as_ref().copied(),
-            );
+            node.audit(Caller::default(), "reload certs by SIGHUP", "", outcome.as_ref().copied());
         });
     }
 }

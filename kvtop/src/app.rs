@@ -7,6 +7,7 @@ mod drill_down;
 mod intake;
 mod order;
 mod paging;
+mod recorded;
 mod selection;
 mod shell;
 mod travel;
@@ -34,10 +35,13 @@ const INTERVALS: [Millis; 8] =
     [INTERVAL_MIN, 500, 1_000, 2_000, 5_000, 10_000, 30_000, INTERVAL_MAX];
 
 /// The selectable time spans for charts.
-const SPANS: [Millis; 3] = [2 * 60_000, 10 * 60_000, 30 * 60_000];
+const SPANS: [Millis; 7] =
+    [2 * MINUTE, 10 * MINUTE, 30 * MINUTE, 2 * HOUR, 12 * HOUR, 48 * HOUR, 168 * HOUR];
+const MINUTE: Millis = 60_000;
+const HOUR: Millis = 60 * MINUTE;
 
 /// Maximum scroll offset of the help screen, in lines.
-const HELP_SCROLL_MAX: u16 = 70;
+const HELP_SCROLL_MAX: u16 = 76;
 
 /// The largest sparse cluster whose details are polled like those of a full mesh. It fits on one page.
 const UNPACED_NODES_MAX: usize = 100;
@@ -180,6 +184,8 @@ pub struct ConnectAttempt {
 pub struct App {
     pub now: Millis,
     pub started_at: Millis,
+    /// The past time to show once the first sample has arrived, on the cluster's clock.
+    pub start_at: Option<Millis>,
     pub interval: Millis,
     pub connection: ConnectionState,
     pub attempt: Option<ConnectAttempt>,
@@ -237,6 +243,9 @@ pub struct App {
     notice: Option<(String, Millis)>,
     live: Option<Cluster>,
     past: SampleHistory,
+    recorded: recorded::RecordedHistory,
+    /// The time at which the charts end, if the displayed state is too old for them to end now.
+    window_end: Option<Millis>,
     /// The snapshot of the cluster state that is displayed while updates are paused, and the
     /// snapshot's timestamp.
     frozen: Option<(Cluster, Millis)>,
@@ -256,6 +265,7 @@ impl App {
         Self {
             now,
             started_at: now,
+            start_at: None,
             interval: interval.clamp(INTERVAL_MIN, INTERVAL_MAX),
             connection: ConnectionState::Connecting,
             attempt,
@@ -289,6 +299,8 @@ impl App {
             notice: None,
             live: None,
             past: SampleHistory::default(),
+            recorded: Default::default(),
+            window_end: None,
             frozen: None,
             order: Vec::new(),
         }
@@ -439,7 +451,13 @@ impl App {
         let is_changing = self.live.as_ref().is_some_and(|live| !live.view.ops.is_empty());
         let shows_progress = matches!(self.screen, Screen::Overview | Screen::Nodes | Screen::Lag);
         let ops = details.ops || (is_changing && shows_progress && !details.is_paced);
-        DetailQuery { layout, ops, keyspace: keyspace.map(str::to_owned), ..details }
+        DetailQuery {
+            layout,
+            ops,
+            keyspace: keyspace.map(str::to_owned),
+            history: self.required_history(),
+            ..details
+        }
     }
 
     /// Returns a query for the additional data that any screen may need. Used while recording, so
@@ -459,6 +477,7 @@ impl App {
             usage: true,
             traffic: true,
             keyspace: self.selected_keyspace().map(str::to_owned),
+            history: self.required_history(),
             ..DetailQuery::default()
         }
     }
@@ -561,7 +580,10 @@ impl App {
             Action::Pause => self.toggle_pause(),
             Action::Back => self.step_back(),
             Action::Forward => self.step_forward(),
-            Action::CycleSpan => self.cycle_span(),
+            Action::CycleSpan => self.cycle_span(1),
+            Action::ZoomIn => self.cycle_span(-1),
+            Action::PreviousMark => self.jump_to_previous_mark(),
+            Action::NextMark => self.jump_to_next_mark(),
             Action::Copy => return self.copy_command(self.equivalent_command()),
             Action::Admin => self.open_dialog(),
             Action::Command => self.open_shell(),

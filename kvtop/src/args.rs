@@ -15,7 +15,7 @@ use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Live terminal dashboard for a kvd cluster.
 ///
@@ -60,6 +60,11 @@ pub struct Args {
     /// View to show at startup
     #[arg(long, value_name = "VIEW", default_value = "overview")]
     pub view: View,
+
+    /// Show the cluster as it was at this time: an age such as 8h, or a timestamp such as
+    /// 2026-11-23T02:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "replay", value_parser = parse_past_time)]
+    pub at: Option<Millis>,
 
     /// When to use color. Without color, symbols and text convey the same information
     #[arg(long, value_name = "WHEN", default_value = "auto")]
@@ -381,6 +386,16 @@ fn parse_sampling_time(text: &str) -> Result<Duration, String> {
     } else {
         Err("expected a duration of at most 1h".into())
     }
+}
+
+fn parse_past_time(text: &str) -> Result<Millis, String> {
+    kvd_history::time::resolve_past_time(text, unix_time_millis())
+}
+
+/// Returns the local clock's time.
+pub fn unix_time_millis() -> Millis {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| since.as_millis() as Millis)
 }
 
 fn parse_speed(text: &str) -> Result<f64, String> {

@@ -5,8 +5,8 @@ use crate::keymap::{self, Action, Edit};
 use crate::state::{Millis, QuorumOptions, SortColumn, Uid};
 use crossterm::event::KeyEvent;
 use proto::v1::{
-    ClusterView, EventsReply, KeyspaceUsageReply, LayoutView, OpsReply, PartitionsReply,
-    RepairReply, SafetyReply,
+    ClusterView, EventsReply, GetHistoryRequest, HistoryReply, KeyspaceUsageReply, LayoutView,
+    OpsReply, PartitionsReply, RepairReply, SafetyReply,
 };
 
 /// An input to the dashboard's event loop.
@@ -110,8 +110,28 @@ pub enum FeedEvent {
     /// The availability of a keyspace under its current and alternative quorum settings. It is
     /// fetched only while a view needs it.
     QuorumOptions(QuorumOptions),
+    /// A part of the history that the nodes recorded.
+    History(Box<HistoryUpdate>),
     /// The stream of cluster samples from `endpoint` ended.
     Lost { endpoint: String, reason: String },
+}
+
+/// The response to a request for the nodes' history. It is a protobuf message so that it can be recorded.
+#[derive(Clone, prost::Message)]
+pub struct HistoryUpdate {
+    #[prost(message, optional, tag = "1")]
+    pub request: Option<GetHistoryRequest>,
+    /// `None` if the request failed.
+    #[prost(message, optional, tag = "2")]
+    pub reply: Option<HistoryReply>,
+    /// The events before a requested snapshot, or the layout changes during the requested incidents.
+    #[prost(message, optional, tag = "3")]
+    pub events: Option<EventsReply>,
+    #[prost(string, tag = "4")]
+    pub error: String,
+    /// Whether the request failed because the node's release has no history.
+    #[prost(bool, tag = "5")]
+    pub is_unsupported: bool,
 }
 
 /// The reason why a replay ended.

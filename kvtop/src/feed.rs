@@ -7,6 +7,7 @@
 mod change;
 mod details;
 mod events;
+mod history;
 mod replay;
 
 pub use replay::{ReplayClock, start_replay};
@@ -14,7 +15,7 @@ pub use replay::{ReplayClock, start_replay};
 use crate::args::ConnectOptions;
 use crate::change::AdminRequest;
 use crate::event::{Event, FeedEvent};
-use crate::state::{DetailQuery, HISTORY_SPAN, Millis, PageQuery};
+use crate::state::{DetailQuery, HISTORY_SPAN, HistoryQuery, Millis, PageQuery};
 use proto::bearer::TokenSource;
 use proto::build::PROTOCOL_LEVEL_MIN;
 use proto::client::{Client, race_connections};
@@ -61,6 +62,7 @@ pub struct FeedHandle {
     interval: watch::Sender<Millis>,
     details: watch::Sender<DetailQuery>,
     page: watch::Sender<PageQuery>,
+    history: watch::Sender<HistoryQuery>,
     /// A client for the connected node, if there is one.
     node: watch::Receiver<Option<Client>>,
     /// The channel on which admin responses are sent to the UI. The sender is weak so that it does
@@ -87,7 +89,11 @@ impl FeedHandle {
     }
 
     /// Selects the nodes to sample, and the additional data that the network task polls.
-    pub fn set_details(&self, requested: DetailQuery) {
+    pub fn set_details(&self, mut requested: DetailQuery) {
+        let history = std::mem::take(&mut requested.history);
+        if *self.history.borrow() != history {
+            self.history.send_replace(history);
+        }
         if *self.page.borrow() != requested.page {
             self.page.send_replace(requested.page.clone());
         }
@@ -105,6 +111,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let (pace, paced) = watch::channel(interval);
     let (want, requested) = watch::channel(DetailQuery::default());
     let (page, requested_page) = watch::channel(PageQuery::default());
+    let (history, requested_history) = watch::channel(HistoryQuery::default());
     let (connected, node) = watch::channel(None);
     let responses = sender.downgrade();
     let follower = ClusterWatcher {
@@ -117,11 +124,12 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
         interval: paced,
         details: requested,
         page: requested_page,
+        history: requested_history,
         connected,
         events: sender,
     };
     tokio::spawn(follower.run());
-    FeedHandle { events, interval: pace, details: want, page, node, responses }
+    FeedHandle { events, interval: pace, details: want, page, history, node, responses }
 }
 
 struct ClusterWatcher {
@@ -137,6 +145,7 @@ struct ClusterWatcher {
     interval: watch::Receiver<Millis>,
     details: watch::Receiver<DetailQuery>,
     page: watch::Receiver<PageQuery>,
+    history: watch::Receiver<HistoryQuery>,
     /// Publishes the client for the connected node, for use by admin requests.
     connected: watch::Sender<Option<Client>>,
     events: mpsc::Sender<Event>,
@@ -221,7 +230,7 @@ impl ClusterWatcher {
     /// number of samples forwarded and the reason why the stream ended.
     async fn stream_samples(&mut self, found: NodeConnection) -> (usize, String) {
         let mut admin = found.client.admin();
-        // Dropping the set aborts the polling task when this connection ends.
+        // Dropping the set aborts the polling tasks when this connection ends.
         let mut pollers = JoinSet::new();
         let (client, requested) = (found.client.clone(), self.details.clone());
         pollers.spawn(details::poll_details(
@@ -229,6 +238,11 @@ impl ClusterWatcher {
             requested,
             choose_events_start_time(&found.view),
             found.view.sparse,
+            self.events.clone(),
+        ));
+        pollers.spawn(history::poll_history(
+            found.client.clone(),
+            self.history.clone(),
             self.events.clone(),
         ));
         let idle_min = if found.view.sparse { SPARSE_IDLE_TIMEOUT_MIN } else { IDLE_TIMEOUT_MIN };
@@ -401,6 +415,7 @@ mod tests {
             interval: watch::channel(1_000).1,
             details: watch::channel(DetailQuery::default()).1,
             page: watch::channel(PageQuery::default()).1,
+            history: watch::channel(HistoryQuery::default()).1,
             connected: watch::channel(None).0,
             events: mpsc::channel(1).0,
         }

@@ -34,6 +34,9 @@ pub enum Action {
     Back,
     Forward,
     CycleSpan,
+    ZoomIn,
+    PreviousMark,
+    NextMark,
     Slower,
     Faster,
     Copy,
@@ -119,7 +122,7 @@ pub struct Binding {
 }
 
 /// The table of key bindings. [`action_for_key`] handles the combinations with Ctrl separately.
-pub const BINDINGS: [Binding; 40] = [
+pub const BINDINGS: [Binding; 43] = [
     Binding {
         action: Action::Down,
         keys: "↓ j",
@@ -298,23 +301,44 @@ pub const BINDINGS: [Binding; 40] = [
     Binding {
         action: Action::Back,
         keys: "[",
-        description: "go back 10 seconds (or click or drag in a chart)",
+        description: "go back in time (or click or drag in a chart)",
         hint: "[] time",
         codes: &[KeyCode::Char('[')],
     },
     Binding {
         action: Action::Forward,
         keys: "]",
-        description: "go forward 10 seconds, up to the present",
+        description: "go forward in time, up to the present",
         hint: "",
         codes: &[KeyCode::Char(']')],
     },
     Binding {
+        action: Action::PreviousMark,
+        keys: "{",
+        description: "go to the previous incident (━) or operation (◆)",
+        hint: "",
+        codes: &[KeyCode::Char('{')],
+    },
+    Binding {
+        action: Action::NextMark,
+        keys: "}",
+        description: "go to the next incident or operation, or to the present",
+        hint: "",
+        codes: &[KeyCode::Char('}')],
+    },
+    Binding {
         action: Action::CycleSpan,
         keys: "z",
-        description: "set the chart span to 2, 10 or 30 minutes, or reset the zoom",
+        description: "zoom the charts out, from 2 minutes to a week, or reset the zoom",
         hint: "",
         codes: &[KeyCode::Char('z')],
+    },
+    Binding {
+        action: Action::ZoomIn,
+        keys: "Z",
+        description: "zoom the charts in",
+        hint: "",
+        codes: &[KeyCode::Char('Z')],
     },
     Binding {
         action: Action::Slower,

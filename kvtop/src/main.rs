@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 use crossterm::event::{Event as TerminalEvent, EventStream, MouseButton, MouseEventKind};
 use futures_util::StreamExt;
-use kvtop::app::{App, Effect};
-use kvtop::args::{Args, ConnectOptions, OutputFormat};
+use kvtop::app::{App, Effect, Permissions};
+use kvtop::args::{Args, ConnectOptions, OutputFormat, unix_time_millis};
 use kvtop::event::{ClickTarget, Event};
 use kvtop::keymap::Action;
 use kvtop::record::{self, Recorder};
@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
@@ -82,6 +82,10 @@ fn run(args: Args) -> Result<u8> {
 async fn print_one_frame(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
     let (endpoints, source) = (options.endpoints.clone(), EventSource::open(&args, options)?);
     let mut app = App::new(&endpoints, args.interval, source.now());
+    if args.replay.is_some() {
+        app.permissions = Permissions::None;
+    }
+    app.start_at = args.at;
     app.show_screen(args.view.screen());
     source.feed.set_details(app.required_details());
     let clock = source.clock;
@@ -98,6 +102,12 @@ async fn print_one_frame(args: Args, options: ConnectOptions, theme: Theme) -> R
             return Ok(EXIT_UNREACHABLE);
         }
     };
+    if args.at.is_some() && app.paused_since().is_none() {
+        print_error(
+            app.seek_error().unwrap_or("the connected node did not return its history in time"),
+        );
+        return Ok(EXIT_UNREACHABLE);
+    }
     let size = args.size.or_else(terminal_size).unwrap_or((80, 24));
     let printed = match args.output {
         OutputFormat::Text => once::render_text(&app, &theme, size),
@@ -138,6 +148,7 @@ async fn run_event_loop(
     let mut screen = TerminalSession::enter().context("failed to initialize the terminal")?;
     let mut app = App::new(&endpoints, args.interval, source.now());
     app.permissions = permissions;
+    app.start_at = args.at;
     app.show_screen(args.view.screen());
     let mut click_map = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
     let mut keys = EventStream::new();
@@ -296,11 +307,6 @@ impl Signals {
 
 fn current_time(recorded: Option<feed::ReplayClock>) -> Millis {
     recorded.map_or_else(unix_time_millis, |clock| clock.now(Instant::now()))
-}
-
-fn unix_time_millis() -> Millis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis() as Millis)
 }
 
 fn terminal_size() -> Option<(u16, u16)> {

@@ -104,7 +104,7 @@ pub fn render_json(app: &App) -> Value {
     let verdict = view.verdict.clone().unwrap_or_default();
     let conditions = view.health.iter().flat_map(|health| &health.conditions);
     let (rates, counted) = cluster.total_rates();
-    let (from, to) = (cluster.received_at.saturating_sub(10_000), cluster.received_at);
+    let latency = |of_puts, q| cluster.recent_latency(10_000, of_puts, q);
     let mut frame = json!({
         "cluster": view.name,
         "id": hex(&view.id),
@@ -131,10 +131,10 @@ pub fn render_json(app: &App) -> Value {
             "gets_per_s": rates.map(|rates| rates.gets),
             "puts_per_s": rates.map(|rates| rates.puts),
             "failures_per_s": rates.map(|rates| rates.failures),
-            "get_p50_us": cluster.history.get_latency(from, to, 0.5),
-            "get_p99_us": cluster.history.get_latency(from, to, 0.99),
-            "put_p50_us": cluster.history.put_latency(from, to, 0.5),
-            "put_p99_us": cluster.history.put_latency(from, to, 0.99),
+            "get_p50_us": latency(false, 0.5),
+            "get_p99_us": latency(false, 0.99),
+            "put_p50_us": latency(true, 0.5),
+            "put_p99_us": latency(true, 0.99),
         },
         "nodes": app.visible_nodes().into_iter().map(|it| node_to_json(app, cluster, it)).collect::<Vec<_>>(),
         "lagging_partitions": cluster.partitions(app.now).map(|reply| {
@@ -219,6 +219,13 @@ fn zone_to_json(zone: &proto::v1::ZoneView) -> Value {
 /// Returns whether enough data has arrived to print the frame. This requires the request rates and
 /// all view-specific data.
 fn has_all_frame_data(app: &App) -> bool {
+    if !app.has_history_responses() {
+        return false;
+    }
+    // The details of the views are not recorded.
+    if app.paused_since().is_some() {
+        return true;
+    }
     let needed = app.required_details();
     app.cluster().is_some_and(|cluster| {
         cluster.total_rates().0.is_some()

@@ -160,6 +160,7 @@ fn encode_event(feed: &FeedEvent) -> (u8, Vec<u8>) {
         FeedEvent::Usage(reply) => (12, reply.encode_to_vec()),
         FeedEvent::Traffic(reply) => (13, reply.encode_to_vec()),
         FeedEvent::Denied(reason) => (14, text(json!(reason))),
+        FeedEvent::History(update) => (15, update.encode_to_vec()),
     }
 }
 
@@ -192,6 +193,7 @@ fn decode_event(kind: u8, body: &[u8]) -> Option<FeedEvent> {
         12 => FeedEvent::Usage(decode_message(body)?),
         13 => FeedEvent::Traffic(decode_message(body)?),
         14 => FeedEvent::Denied(serde_json::from_slice(body).ok()?),
+        15 => FeedEvent::History(decode_message(body)?),
         _ => return None,
     })
 }
@@ -210,6 +212,7 @@ mod tests {
             FeedEvent::Trying { endpoint: text(), position: 1, total: 3 },
             FeedEvent::Failed { endpoint: text(), reason: "\u{1b}ä".into() },
             FeedEvent::Exhausted,
+            FeedEvent::History(Box::default()),
             FeedEvent::Sample(Box::default()),
             FeedEvent::Partitions(Box::default()),
             FeedEvent::Repair(Box::default()),

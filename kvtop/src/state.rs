@@ -17,6 +17,7 @@ mod moves;
 mod node_series;
 mod page;
 mod rates;
+mod recorded;
 mod ring;
 mod sample_history;
 mod sort;
@@ -25,7 +26,7 @@ mod what_if;
 
 pub use arcs::{Arc, ArcSubject, Grouping, RingShares};
 pub use details::{
-    DetailQuery, RepairSummary, compute_worst_lags, count_by_other_live_replicas,
+    DetailQuery, HistoryQuery, RepairSummary, compute_worst_lags, count_by_other_live_replicas,
     find_worst_replica_lag, partitions_below_quorum_if_stopped,
 };
 pub use filter::Filter;
@@ -38,6 +39,7 @@ pub use node_series::{NodeMetric, NodeSeries};
 pub use page::PageQuery;
 pub use proto::lag::Lag;
 pub use rates::{Load, Rates};
+pub use recorded::{ClockOffset, Mark, Marks, RecordedMoment};
 pub use ring::{Member, Ring};
 pub use sample_history::SampleHistory;
 pub use sort::SortColumn;
@@ -115,6 +117,8 @@ pub struct Cluster {
     pub link_rates: LinkRates,
     /// The number of times that a change in node health has outdated the stop safety report.
     pub health_changes: u64,
+    /// Set if this is a past state from the nodes' history.
+    pub recorded: Option<RecordedMoment>,
 }
 
 /// A cluster member and its request rates.
@@ -147,6 +151,7 @@ impl Cluster {
             details: Details::default(),
             link_rates: LinkRates::default(),
             health_changes: 0,
+            recorded: None,
         };
         cluster.view.id.clone_from(&view.id);
         cluster.apply_sample(view, now, 0);
@@ -210,6 +215,25 @@ impl Cluster {
     /// Estimates the current time on the connected node's clock, in Unix milliseconds.
     pub fn connected_node_time(&self, now: Millis) -> Millis {
         self.view.observed_at_ms.saturating_add(now.saturating_sub(self.received_at))
+    }
+
+    /// Returns the time of the latest sample in the charts, which is later than that of a past state.
+    pub fn chart_end(&self) -> Millis {
+        self.history.last_sample_time().unwrap_or(0).max(self.received_at)
+    }
+
+    /// Returns the `q` quantile of the latency of puts or gets during the last `span`, in microseconds. A
+    /// state from the nodes' history has its own span.
+    pub fn recent_latency(&self, span: Millis, of_puts: bool, q: f64) -> Option<u64> {
+        if let Some(moment) = &self.recorded {
+            return moment.point.latency(of_puts, q);
+        }
+        let (from, to) = (self.received_at.saturating_sub(span), self.received_at);
+        if of_puts {
+            self.history.put_latency(from, to, q)
+        } else {
+            self.history.get_latency(from, to, q)
+        }
     }
 
     /// Returns the recent history of a node's replication lag.

@@ -11,6 +11,7 @@
 //! - [`context`] encodes causal contexts as text.
 //! - [`dial`] opens a connection to one node, and [`tls`] configures TLS for it.
 //! - [`error`] encodes and decodes the typed error detail that every failed call carries.
+//! - [`event`] declares the codes of events.
 //! - [`profile`] reads the connection profiles of kvctl and kvtop.
 //! - [`mod@file`] writes output files at user-supplied paths.
 //! - [`histogram`] defines the buckets of latency histograms.
@@ -33,6 +34,7 @@ pub mod client;
 pub mod dial;
 pub mod env;
 pub mod error;
+pub mod event;
 pub mod file;
 pub mod format;
 pub mod health;

@@ -105,6 +105,7 @@ methods! {
     "Admin/RecordBackup": RecordBackupRequest => RecordBackupReply,
     "Usage/GetKeyspaceUsage": GetKeyspaceUsageRequest => KeyspaceUsageReply,
     "Usage/GetTraffic": GetTrafficRequest => TrafficReply,
+    "Usage/GetHistory": GetHistoryRequest => HistoryReply,
 }
 
 /// What a node has reported in the headers of its responses.

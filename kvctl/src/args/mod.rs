@@ -15,7 +15,7 @@ pub(crate) mod tunables;
 pub(crate) mod units;
 
 use crate::args::units::parse_duration;
-pub(crate) use backup::*;
+pub(crate) use backup::BackupSelector;
 pub(crate) use bulk::*;
 pub(crate) use cluster::*;
 pub(crate) use data::*;

@@ -78,6 +78,7 @@ topics! {
         Check(cluster::check::CheckArgs),
         Doctor(cluster::doctor::DoctorArgs),
         Events(cluster::events::EventsArgs),
+        Incidents(cluster::incidents::IncidentsCommand),
         Clients(cluster::clients::ClientsArgs),
         Hot(cluster::hot::HotArgs),
         #[subcommand]
@@ -393,7 +394,7 @@ mod tests {
 
     #[test]
     fn commands_are_read_only_exactly_if_their_names_say_so() {
-        const READING_VERBS: &str = "get exists ls watch smembers locate dump status events hot clients check \
+        const READING_VERBS: &str = "get exists ls watch smembers locate dump status events incidents hot clients check \
             doctor lost-keys completions man schema version help list show links views history export \
             explain what-if diff wait settings bundle verify";
         for (name, command) in list_leaves("kvctl", &Cli::command()) {

@@ -101,7 +101,7 @@ fn duplicate_events_are_merged_and_list_reporting_nodes() {
     let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let event = |seq, text: &str| {
         let level = Level::Degraded as i32;
-        Event { seq, at_ms: seq * 1000, level, text: text.into() }
+        Event { seq, at_ms: seq * 1000, level, text: text.into(), ..Default::default() }
     };
     let seen_by =
         |node: &str, events| NodeEvents { node: node.into(), events, ..Default::default() };
@@ -110,7 +110,7 @@ fn duplicate_events_are_merged_and_list_reporting_nodes() {
     let listed = run_kvctl(&node.address, &["events", "-o", "tsv"]);
     assert_exit(&listed, 0);
     let expected =
-        "at\tlevel\tevent\tseen_by\n1970-01-01T00:00:01.000Z\tdegraded\tn3 down\tn2 n10\n";
+        "at\tlevel\tevent\tseen_by\tcode\n1970-01-01T00:00:01.000Z\tdegraded\tn3 down\tn2 n10\t-\n";
     assert_eq!(as_utf8(&listed.stdout), expected);
 
     let mut follow =

@@ -9,6 +9,7 @@ use super::reply::{respond, respond_to_read};
 use bytes::Bytes;
 use futures_util::Stream;
 use kvd_cluster::membership::forming;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::presence::get_member_state;
 use kvd_cluster::node::wire::{keyspace_to_wire, layout_to_ref, region_to_wire};
 use kvd_cluster::node::{Node, compute_deadline};
@@ -19,13 +20,14 @@ use kvd_core::placement::preference::build_preference_list;
 use kvd_core::version::object::Object;
 use kvd_maintenance::admin::backups::BackupRecorder;
 use kvd_maintenance::admin::page::check_page;
-use kvd_maintenance::admin::{certs, compact, drain, events, loss, rollcall, safety, view};
+use kvd_maintenance::admin::{certs, compact, drain, loss, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::{lost_keys, partitions};
 use kvd_net::access::{Access, Permission};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::flows::Flow;
 use kvd_net::listener::timeout::effective_timeout_ms;
+use kvd_recorder::polls;
 use prost::Message;
 use proto::token::Token;
 use proto::v1::admin_server::Admin;
@@ -70,6 +72,13 @@ impl AdminService {
     /// Creates the admin service for a node.
     pub fn new(daemon: Arc<Daemon>) -> Self {
         Self { daemon, backups: Arc::default(), watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
+    }
+
+    /// Returns the name of the caller's token or certificate, as an operation records it.
+    fn find_author<T>(&self, request: &Request<T>) -> Option<String> {
+        let access = self.daemon.node.security.access.load();
+        let name = identify_for_audit(&access, request.extensions())?.name?;
+        Some(name[..name.floor_char_boundary(plans::BY_BYTES_MAX)].to_owned())
     }
 
     /// Runs a mutating admin request and records it in the audit log, whether it succeeds or fails.
@@ -136,7 +145,7 @@ impl AdminService {
                 let result = outcome.as_ref().map(|_| ());
                 // Writing the audit log blocks on disk I/O.
                 kvd_runtime::blocking::run_in_place(|| {
-                    node.security.audit.record(caller, &action, target.trim(), result);
+                    node.audit(caller, &action, target.trim(), result);
                 });
             }
             outcome
@@ -246,9 +255,10 @@ impl Admin for AdminService {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<Keyspace>, Status> {
         let name = request.get_ref().keyspace.as_ref().map_or(String::new(), |it| it.name.clone());
+        let by = self.find_author(&request).unwrap_or_default();
         let handler = |daemon: Arc<Daemon>, params: CreateKeyspaceRequest| async move {
             let params = params.keyspace.unwrap_or_default();
-            let created = plans::create_keyspace(&daemon.node, params).await;
+            let created = plans::create_keyspace(&daemon.node, params, by).await;
             Ok(keyspace_to_wire(&created?, &daemon.node.cluster()?.layout))
         };
         self.run_audited(request, "create keyspace", name, handler, |_| String::new()).await
@@ -337,8 +347,13 @@ impl Admin for AdminService {
         &self,
         request: Request<EventsRequest>,
     ) -> Result<Response<EventsReply>, Status> {
+        let audit = check_admin(&self.daemon.node.security.access.load(), request.extensions());
+        // An empty result would suggest that there are no such entries.
+        if request.get_ref().codes.iter().any(|code| code == EventCode::Audit.name()) {
+            audit.clone()?;
+        }
         let handler = |daemon: Arc<Daemon>, params| async move {
-            events::handle_events_request(&daemon.node, params).await
+            polls::collect_events(&daemon.recorder, params, audit.is_ok()).await
         };
         self.run_admin(request, None, handler).await
     }
@@ -371,10 +386,17 @@ impl Admin for AdminService {
         respond_to_read(plans::create_plan(&self.daemon.planner, request.into_inner()).await)
     }
 
-    async fn apply_plan(&self, request: Request<ApplyPlanRequest>) -> Result<Response<Op>, Status> {
+    async fn apply_plan(
+        &self,
+        mut request: Request<ApplyPlanRequest>,
+    ) -> Result<Response<Op>, Status> {
         let params = request.get_ref();
         let digest = proto::format::hex(&params.digest);
         let target = format!("plan {digest} {} by {}", params.op_id, params.by);
+        // A client can claim any name, so its credential takes precedence.
+        if let Some(author) = self.find_author(&request) {
+            request.get_mut().by = author;
+        }
         let handler = |daemon: Arc<Daemon>, params| async move {
             plans::apply_plan(&daemon.planner, params).await
         };

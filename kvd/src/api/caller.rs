@@ -48,8 +48,7 @@ pub(super) fn identify_for_audit<'a>(
 
 /// Returns the name of the client's credential or, if it presented none, its IP address.
 pub(super) fn name_client(access: &Access, extensions: &Extensions) -> String {
-    let Caller { name, from, .. } = identify_for_audit(access, extensions).unwrap_or_default();
-    name.map(str::to_owned).or(from.map(|from| from.ip().to_string())).unwrap_or_default()
+    identify_for_audit(access, extensions).unwrap_or_default().name_or_address()
 }
 
 fn failure_to_status(failure: Failure) -> Status {

@@ -12,6 +12,7 @@ use kvd_maintenance::repair::gc::TombstoneCollector;
 use kvd_maintenance::repair::hints::HintedHandoff;
 use kvd_maintenance::repair::merkle_tree::MerkleTree;
 use kvd_maintenance::repair::scrub::Scrubber;
+use kvd_recorder::Recorder;
 use std::sync::Arc;
 
 /// A running node and its subsystems.
@@ -36,6 +37,8 @@ pub struct Daemon {
     pub gc: Arc<TombstoneCollector>,
     /// The tracker of keyspace sizes and request rates.
     pub usage: Arc<UsageTracker>,
+    /// The node's history.
+    pub recorder: Arc<Recorder>,
     /// The restart reservation that this node has granted.
     pub reservations: Arc<Reservations>,
     /// The script cache and the statistics of the Redis port.

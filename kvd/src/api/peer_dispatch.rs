@@ -12,7 +12,7 @@ use kvd_cluster::replica::{acceptor, handlers, many, relay};
 use kvd_coordinator::{put, scan};
 use kvd_core::id::Uid;
 use kvd_core::membership::peer_clock;
-use kvd_maintenance::admin::{certs, compact, drain, events, loss, traffic};
+use kvd_maintenance::admin::{certs, compact, drain, loss, traffic};
 use kvd_maintenance::change::{automatic, sizes_here};
 use kvd_maintenance::rebalance::check_sync_allowed;
 use kvd_maintenance::repair::{lost_keys, partitions};
@@ -169,7 +169,14 @@ impl Daemon {
                 respond(Answer::Compact(compact::handle_local_compact_call(&node, call)))
             }
             Call::Events(call) => {
-                respond(Answer::Events(events::handle_local_events_call(&node, call)))
+                let recorder = Arc::clone(&self.recorder);
+                spawn(async move { Ok(Answer::Events(recorder.read_events(call).await)) })
+            }
+            Call::History(call) => {
+                let recorder = Arc::clone(&self.recorder);
+                spawn(
+                    async move { Ok(Answer::History(Box::new(recorder.read_history(call).await))) },
+                )
             }
             Call::Drain(call) => {
                 respond(Answer::Drain(drain::handle_local_drain_call(&node, call)))

@@ -1,12 +1,16 @@
-//! The gRPC service that reports the size and load of each keyspace.
+//! The gRPC service that reports the size and load of the cluster, now and in the past.
 
 use super::caller::{check_keyspace_right, check_status_access};
 use super::daemon::Daemon;
 use super::reply::respond_to_read;
 use kvd_maintenance::admin::traffic;
 use kvd_net::access::{ANY_KEYSPACE, Permission};
+use kvd_recorder::polls;
 use proto::v1::usage_server::Usage;
-use proto::v1::{GetKeyspaceUsageRequest, GetTrafficRequest, KeyspaceUsageReply, TrafficReply};
+use proto::v1::{
+    GetHistoryRequest, GetKeyspaceUsageRequest, GetTrafficRequest, HistoryReply,
+    KeyspaceUsageReply, TrafficReply,
+};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -37,5 +41,13 @@ impl Usage for UsageService {
             check_keyspace_right(node, &request, Permission::Read, keyspace).is_ok()
         };
         respond_to_read(traffic::collect(node, request.get_ref(), may_read).await)
+    }
+
+    async fn get_history(
+        &self,
+        request: Request<GetHistoryRequest>,
+    ) -> Result<Response<HistoryReply>, Status> {
+        check_status_access(&self.daemon.node, &request)?;
+        respond_to_read(polls::collect_history(&self.daemon.recorder, request.into_inner()).await)
     }
 }

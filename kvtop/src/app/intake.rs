@@ -35,6 +35,7 @@ impl App {
                     cluster.set_traffic(*reply, self.now);
                 }
             }
+            FeedEvent::History(update) => self.handle_history(*update),
             FeedEvent::Denied(reason) => self.denial = Some(reason),
             FeedEvent::Usage(reply) => {
                 if let Some(cluster) = &mut self.live {
@@ -73,13 +74,18 @@ impl App {
                 if self.live.as_ref().is_some_and(|live| live.view.id != view.id) {
                     self.past = SampleHistory::default(); // The history belongs to another cluster.
                     self.paging = Paging::default();
+                    self.recorded = Default::default();
                 }
+                self.recorded.clock.update(view.observed_at_ms, self.now);
                 self.past.record(&mut view, self.now);
                 match &mut self.live {
                     Some(cluster) => cluster.apply_sample(*view, self.now, self.interval),
                     None => self.live = Some(Cluster::new(*view, self.now)),
                 }
                 self.reset_obsolete_page();
+                if let Some(at) = self.start_at.take() {
+                    self.seek(self.recorded.clock.to_local_time(at));
+                }
                 self.update_order();
             }
         }

@@ -105,7 +105,7 @@ impl App {
         if self.paging.query != before {
             // The cursor belongs to the old page, so following it would skip nodes.
             live.view.next_page.clear();
-            (self.frozen, self.range) = (None, None);
+            self.return_to_present();
             self.select_node(None);
         }
     }

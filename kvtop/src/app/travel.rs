@@ -1,10 +1,14 @@
 //! Pausing the display and navigating through history.
 
 use super::{App, SPANS, Screen};
-use crate::state::{Cluster, Millis, Window};
+use crate::state::{Cluster, HISTORY_SPAN, Mark, Millis, Window};
 
-/// The amount of time by which one key press moves the display backward or forward in history.
+/// The amount of time by which one key press moves the display backward or forward in history, unless
+/// the charts cover hours.
 const STEP: Millis = 10_000;
+
+/// The maximum age of a sample that stands for a later time. Old samples are ten seconds apart.
+const SAMPLE_AGE_MAX: Millis = 12_000;
 
 /// The minimum time range that a mouse drag must cover to zoom the charts. A shorter drag is
 /// treated as a click.
@@ -17,11 +21,12 @@ impl App {
     }
 
     /// Returns the time window that charts display. If the charts are zoomed in, this is the zoomed
-    /// range. Otherwise, it is the selected chart span, ending at `end`.
+    /// range. Otherwise, it is the selected chart span, which ends at `end` unless a much
+    /// earlier state is displayed.
     pub fn chart_window(&self, end: Millis) -> Window {
         match self.range {
             Some((from, to)) => Window { end: to, span: to - from },
-            None => Window { end, span: self.chart_span() },
+            None => Window { end: self.window_end.unwrap_or(end), span: self.chart_span() },
         }
     }
 
@@ -37,10 +42,22 @@ impl App {
         self.dragged.map_or((moment, moment), |(a, b)| (a.min(b), a.max(b)))
     }
 
-    /// Resets the zoom if the charts are zoomed in, and otherwise switches to the next chart span.
-    pub(super) fn cycle_span(&mut self) {
+    /// Resets the zoom if the charts are zoomed in, and otherwise switches to a longer or shorter span.
+    pub(super) fn cycle_span(&mut self, step: isize) {
         if self.range.take().is_none() {
-            self.span = (self.span + 1) % SPANS.len();
+            self.span = (self.span as isize + step).rem_euclid(SPANS.len() as isize) as usize;
+        }
+        self.window_end = None;
+        self.scroll_charts_to(self.displayed_sample_time());
+    }
+
+    /// Centers the charts on `moment`, unless they already include it.
+    pub(super) fn scroll_charts_to(&mut self, moment: Millis) {
+        let latest = self.latest_sample_time();
+        let Window { end, span } = self.chart_window(latest);
+        if !(end.saturating_sub(span)..=end).contains(&moment) {
+            self.range = None;
+            self.window_end = Some(moment + self.chart_span() / 2).filter(|end| *end < latest);
         }
     }
 
@@ -65,49 +82,110 @@ impl App {
             return;
         };
         self.jump_to(a.max(b));
-        self.range = self.frozen.is_some().then_some((a.min(b), a.max(b)));
+        let is_paused = self.frozen.is_some() || self.is_seeking();
+        self.range = is_paused.then_some((a.min(b), a.max(b)));
     }
 
     /// Pauses the display, or resumes live updates if it is paused.
     pub(super) fn toggle_pause(&mut self) {
-        self.range = None;
-        self.frozen = match self.frozen.take() {
-            Some(_) => None,
-            None => self.live.clone().map(|cluster| (cluster, self.now)),
-        };
+        let is_paused = self.frozen.is_some() || self.is_seeking();
+        self.return_to_present();
+        if !is_paused {
+            self.frozen = self.live.clone().map(|cluster| (cluster, self.now));
+        }
         self.update_order();
     }
 
+    pub(super) fn return_to_present(&mut self) {
+        (self.frozen, self.range, self.window_end) = (None, None, None);
+        self.recorded.sought = None;
+    }
+
+    fn step(&self) -> Millis {
+        if self.chart_span() > HISTORY_SPAN { self.chart_span() / 24 } else { STEP }
+    }
+
     pub(super) fn step_back(&mut self) {
-        self.jump_to(self.displayed_sample_time().saturating_sub(STEP));
+        self.jump_to(self.displayed_sample_time().saturating_sub(self.step()));
     }
 
     /// Moves the display one step forward in history. Resumes live updates if the step reaches the
     /// present.
     pub(super) fn step_forward(&mut self) {
-        let timestamp = self.displayed_sample_time() + STEP;
-        let last = self.live.as_ref().map_or(0, |cluster| cluster.received_at);
-        if self.frozen.is_none() || timestamp >= last {
-            (self.frozen, self.range) = (None, None);
+        self.move_forward_to(self.displayed_sample_time() + self.step());
+    }
+
+    fn move_forward_to(&mut self, timestamp: Millis) {
+        if timestamp >= self.latest_sample_time() {
+            self.return_to_present();
             self.update_order();
         } else {
             self.jump_to(timestamp);
         }
     }
 
-    /// Shows the cluster state as of `timestamp`, using the closest sample in the history.
+    /// Shows the latest incident or operation before the displayed time.
+    pub(super) fn jump_to_previous_mark(&mut self) {
+        let before = self.recorded.find_position(self.displayed_sample_time());
+        match self
+            .marks()
+            .into_iter()
+            .filter(|mark| mark.target < before)
+            .max_by_key(|mark| mark.target)
+        {
+            Some(mark) => self.jump_to_mark(mark),
+            None => self.show_notice("no earlier incident or operation is recorded".into()),
+        }
+    }
+
+    /// Shows the first incident or operation after the displayed time, or otherwise the present.
+    pub(super) fn jump_to_next_mark(&mut self) {
+        let after = self.recorded.find_position(self.displayed_sample_time());
+        match self
+            .marks()
+            .into_iter()
+            .filter(|mark| mark.target > after)
+            .min_by_key(|mark| mark.target)
+        {
+            Some(mark) => self.jump_to_mark(mark),
+            None => self.move_forward_to(Millis::MAX),
+        }
+    }
+
+    fn jump_to_mark(&mut self, mark: Mark) {
+        self.jump_to(mark.target);
+        self.recorded.visited_mark = Some((self.displayed_sample_time(), mark.target));
+        self.show_notice(mark.description);
+    }
+
+    /// Shows the cluster state as of `timestamp`. If kvtop has no sample of that time, it requests the state
+    /// from the nodes. Without their history, it uses its closest sample.
     pub(super) fn jump_to(&mut self, timestamp: Millis) {
-        let Some(live) = &self.live else { return };
         let moment = self.past.sample_time_at(timestamp);
-        let cluster = moment.and_then(|moment| Some((self.past.cluster_at(moment, live)?, moment)));
-        if cluster.is_some() {
-            self.frozen = cluster;
+        let age_max = SAMPLE_AGE_MAX.max(self.interval);
+        let is_sampled =
+            moment.is_some_and(|moment| (moment..=moment + age_max).contains(&timestamp));
+        if !is_sampled && self.can_seek() {
+            return self.seek(timestamp);
+        }
+        self.recorded.sought = None;
+        let Some(live) = &self.live else { return };
+        if let Some(frozen) =
+            moment.and_then(|moment| Some((self.past.cluster_at(moment, live)?, moment)))
+        {
+            self.scroll_charts_to(frozen.1);
+            self.frozen = Some(frozen);
             self.update_order();
         }
     }
 
+    /// Returns the time of the displayed state, or of the one that is being fetched.
     fn displayed_sample_time(&self) -> Millis {
-        let live = self.live.as_ref().map_or(self.now, |cluster| cluster.received_at);
-        self.frozen.as_ref().map_or(live, |(cluster, _)| cluster.received_at)
+        let frozen = self.frozen.as_ref().map(|(cluster, _)| cluster.received_at);
+        self.recorded.sought.or(frozen).unwrap_or(self.latest_sample_time())
+    }
+
+    pub(super) fn latest_sample_time(&self) -> Millis {
+        self.live.as_ref().map_or(self.now, |cluster| cluster.received_at)
     }
 }

@@ -38,7 +38,7 @@ impl EventPoller {
 
     /// Fetches new events. Returns `None` if the request fails.
     pub(super) async fn poll(&mut self, client: &Client) -> Option<EventsReply> {
-        let request = EventsRequest { node: String::new(), since_ms: self.next_request_start() };
+        let request = EventsRequest { since_ms: self.next_request_start(), ..Default::default() };
         let reply = timeout(RESPONSE_TIMEOUT, client.call(request, None)).await.ok()?.ok()?;
         self.record_reply(&reply);
         Some(reply)
@@ -75,16 +75,23 @@ mod tests {
             node: name.into(),
             events: vec![Event { at_ms, ..Default::default() }],
             error: error.into(),
+            truncated: false,
         };
         let mut events = EventPoller::new(StartTime(5));
         assert_eq!(events.next_request_start(), 5);
-        events
-            .record_reply(&EventsReply { nodes: vec![node("n1", 100_000, ""), node("n2", 7, "")] });
+        events.record_reply(&EventsReply {
+            nodes: vec![node("n1", 100_000, ""), node("n2", 7, "")],
+            nodes_omitted: 0,
+        });
         assert_eq!(events.next_request_start(), 40_000, "n2 has reported all its events");
-        let reply = EventsReply { nodes: vec![node("n1", 900_000, ""), node("n2", 0, "down")] };
+        let reply = EventsReply {
+            nodes: vec![node("n1", 900_000, ""), node("n2", 0, "down")],
+            nodes_omitted: 0,
+        };
         events.record_reply(&reply);
         assert_eq!(events.next_request_start(), 40_000);
-        events.record_reply(&EventsReply { nodes: vec![node("n1", 900_000, "")] });
+        events
+            .record_reply(&EventsReply { nodes: vec![node("n1", 900_000, "")], nodes_omitted: 0 });
         assert_eq!(events.next_request_start(), 840_000, "n2 is no longer a member");
     }
 }

@@ -70,6 +70,7 @@ pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayCl
         interval: watch::channel(0).0,
         details: watch::channel(DetailQuery::default()).0,
         page: watch::channel(PageQuery::default()).0,
+        history: watch::channel(Default::default()).0,
         node: watch::channel(None).1,
         responses: answers,
     };

@@ -4,8 +4,8 @@
 
 use super::{Cluster, Lag, Millis, Operations, PageQuery, QuorumOptions, Ring};
 use proto::v1::{
-    KeyspaceUsage, KeyspaceUsageReply, NodeSafety, PairView, PartitionView, PartitionsReply,
-    RepairReply, SafetyReply, TrafficReply,
+    GetHistoryRequest, KeyspaceUsage, KeyspaceUsageReply, NodeSafety, PairView, PartitionView,
+    PartitionsReply, RepairReply, SafetyReply, TrafficReply,
 };
 use std::collections::BTreeMap;
 use std::mem::replace;
@@ -38,6 +38,16 @@ pub struct DetailQuery {
     pub health_changes: u64,
     /// The nodes to sample. If the page names a node, only that node's partitions are requested.
     pub page: PageQuery,
+    pub history: HistoryQuery,
+}
+
+/// The parts of the nodes' history that the dashboard needs. Each is fetched once whenever it changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryQuery {
+    /// The samples for the charts.
+    pub window: Option<GetHistoryRequest>,
+    /// The past state that the user is waiting for.
+    pub moment: Option<GetHistoryRequest>,
 }
 
 impl DetailQuery {
@@ -49,6 +59,7 @@ impl DetailQuery {
                 is_paced: self.is_paced,
                 health_changes: self.health_changes,
                 page: self.page.clone(),
+                history: self.history.clone(),
                 ..Self::default()
             }
     }

@@ -1,4 +1,4 @@
-//! Cluster-wide metrics for the last 30 minutes, used for charts and latency percentiles.
+//! Cluster-wide metrics over time, used for charts and latency percentiles.
 
 use super::rates::LatencyHistogram;
 use super::timeline::{MeasuredInterval, Slices, Timeline};
@@ -7,6 +7,9 @@ use proto::histogram::{BUCKETS, quantile};
 
 /// The retention period for full-resolution samples, in milliseconds.
 const FINE_SPAN: Millis = 5 * 60_000;
+
+/// The longest data point that counts toward the latency of a shorter period.
+const QUANTILE_INTERVAL_MAX: Millis = 60_000;
 
 /// Cluster-wide gauges. Each is either a sum over all nodes or the value of the worst node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -57,6 +60,11 @@ impl Point {
 
     pub(super) fn set_gauges(&mut self, gauges: Gauges) {
         self.gauges = gauges;
+    }
+
+    /// Returns the `q` quantile of the latency of puts or gets, in microseconds.
+    pub(super) fn latency(&self, of_puts: bool, q: f64) -> Option<u64> {
+        quantile(if of_puts { &self.puts } else { &self.gets }, q)
     }
 
     fn duration_ms(&self) -> f64 {
@@ -110,6 +118,11 @@ impl History {
         self.0.push(point);
     }
 
+    /// Replaces the points that were derived from the nodes' history.
+    pub(super) fn set_recorded(&mut self, points: Vec<Point>) {
+        self.0.set_recorded(points);
+    }
+
     /// Returns the number of data points that contain request rates.
     pub fn count_points_with_rates(&self) -> usize {
         self.0.iter().filter(|point| point.rates.is_some()).count()
@@ -144,7 +157,10 @@ impl History {
     pub fn histograms(&self, slices: Slices, puts: bool) -> Vec<[u64; BUCKETS]> {
         let source: fn(&Point) -> &LatencyHistogram =
             if puts { |point| &point.puts } else { |point| &point.gets };
-        slices.time_ranges().map(|(from, to)| self.sum_histograms(from, to, source)).collect()
+        slices
+            .time_ranges()
+            .map(|(from, to)| sum_histograms(self.0.overlapping(from, to).map(source)))
+            .collect()
     }
 
     /// Returns the `q` quantile of get latency between `from` and `to`, in microseconds.
@@ -181,21 +197,19 @@ impl History {
         q: f64,
         source: fn(&Point) -> &LatencyHistogram,
     ) -> Option<u64> {
-        quantile(&self.sum_histograms(from, to, source), q)
+        // A recorded point of a zoomed-out chart can cover an hour.
+        let longest_ms = to.saturating_sub(from).max(QUANTILE_INTERVAL_MAX) as f64;
+        let points = self.0.overlapping(from, to).filter(|point| point.duration_ms() <= longest_ms);
+        quantile(&sum_histograms(points.map(source)), q)
     }
+}
 
-    fn sum_histograms(
-        &self,
-        from: Millis,
-        to: Millis,
-        source: fn(&Point) -> &LatencyHistogram,
-    ) -> [u64; BUCKETS] {
-        let mut sum = [0; BUCKETS];
-        for point in self.0.overlapping(from, to) {
-            merge_histogram(&mut sum, source(point));
-        }
-        sum
+fn sum_histograms<'a>(histograms: impl Iterator<Item = &'a LatencyHistogram>) -> [u64; BUCKETS] {
+    let mut sum = [0; BUCKETS];
+    for histogram in histograms {
+        merge_histogram(&mut sum, histogram);
     }
+    sum
 }
 
 fn merge_histogram(into: &mut [u64; BUCKETS], from: &[u64; BUCKETS]) {

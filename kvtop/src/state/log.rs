@@ -3,11 +3,13 @@
 //! for the log view.
 
 use super::{Millis, Severity};
+use proto::event::EventCode;
 use proto::natural;
 use proto::v1::{ClusterView, Event, EventsReply};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
-/// Maximum number of log entries, which equals the number of events that a node retains. At the
+/// Maximum number of log entries, which equals the number of events that a node returns. At the
 /// limit, the oldest entry is dropped.
 const ENTRIES_MAX: usize = 1024;
 
@@ -44,12 +46,15 @@ impl LogEntry {
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     entries: VecDeque<LogEntry>,
-    /// The timestamp and sequence number of the last event received from each node, used to
-    /// recognize new events. The sequence number alone cannot identify an event, because it resets
-    /// to 1 when the node restarts.
-    last: BTreeMap<String, (Millis, u64)>,
+    /// The first and the last event received from each node, used to recognize new events. A sample has
+    /// only the events since the node started, so older ones can arrive later.
+    received: BTreeMap<String, RangeInclusive<EventPosition>>,
     coverage: Option<LogCoverage>,
 }
+
+/// The timestamp and sequence number of an event. The sequence number alone cannot identify an event,
+/// because it resets to 1 when the node restarts.
+type EventPosition = (Millis, u64);
 
 /// A record of which nodes responded to the last cluster-wide request for log events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,12 +112,18 @@ impl Log {
     /// Returns a copy of the log that contains only the events at or before `cutoff`.
     pub(super) fn snapshot_until(&self, cutoff: Millis) -> Self {
         let entries = self.entries.iter().filter(|entry| entry.at_ms <= cutoff).cloned().collect();
-        Self { entries, last: self.last.clone(), coverage: self.coverage.clone() }
+        Self { entries, received: self.received.clone(), coverage: self.coverage.clone() }
     }
 
     fn add_node_events(&mut self, node: &str, events: &[Event]) {
-        let last = self.last.get(node).copied().unwrap_or_default();
-        for event in events.iter().filter(|event| (event.at_ms, event.seq) > last) {
+        let position = |event: &Event| (event.at_ms, event.seq);
+        let received = self.received.remove(node);
+        // Samples omit audit entries, so they would appear only if they were newer than the last sample.
+        let shown = events.iter().filter(|event| event.code != EventCode::Audit.name());
+        for event in shown
+            .clone()
+            .filter(|event| received.as_ref().is_none_or(|known| !known.contains(&position(event))))
+        {
             self.insert_or_merge(LogEntry {
                 at_ms: event.at_ms,
                 severity: Severity::from_proto(event.level()),
@@ -120,9 +131,11 @@ impl Log {
                 seen_by: vec![node.to_owned()],
             });
         }
-        let latest = events.iter().map(|event| (event.at_ms, event.seq)).max();
-        if let Some(latest) = latest.filter(|latest| *latest > last) {
-            self.last.insert(node.to_owned(), latest);
+        let positions = shown
+            .map(position)
+            .chain(received.iter().flat_map(|known| [*known.start(), *known.end()]));
+        if let Some((first, last)) = positions.clone().min().zip(positions.max()) {
+            self.received.insert(node.to_owned(), first..=last);
         }
     }
 
@@ -217,7 +230,7 @@ mod tests {
             node("n2", &[(1, 50_000, "n3 down"), (2, 60_000, "n3 up")]),
             silent,
         ];
-        log.add_reply(EventsReply { nodes });
+        log.add_reply(EventsReply { nodes, nodes_omitted: 0 });
         assert_eq!(
             format_log_lines(&log),
             ["n3 up n2", "n3 down n2+n10", "disk is filling up n10"]

@@ -1,8 +1,9 @@
-//! Time series of one node's metrics for the last 30 minutes. The representation is compact enough
-//! to be kept for each of 1,000 nodes.
+//! Time series of one node's metrics. The representation is compact enough to be kept
+//! for each of 1,000 nodes.
 
 use super::timeline::{MeasuredInterval, Timeline};
 use super::{Load, Millis, Node, Slices};
+use proto::v1::Sample;
 
 /// The retention period for full-resolution samples, in milliseconds.
 const FINE_SPAN: Millis = 2 * 60_000;
@@ -40,6 +41,49 @@ struct MetricSums {
     sums: [f32; METRIC_COUNT],
 }
 
+/// The metrics of a node that are not part of its load.
+struct NodeGauges {
+    lag: Option<f64>,
+    disk_ratio: Option<f64>,
+    hints: Option<f64>,
+    memory_bytes: Option<f64>,
+}
+
+/// What the nodes recorded about one node during an interval.
+pub(super) struct RecordedInterval {
+    pub(super) from: Millis,
+    pub(super) to: Millis,
+    /// `None` if the node was not running, or its history is unavailable.
+    pub(super) sample: Option<Sample>,
+    /// The age of the oldest hint that another node held for it.
+    pub(super) lag: Millis,
+}
+
+impl MetricSums {
+    fn new(from: Millis, to: Millis, load: Option<&Load>, gauges: NodeGauges) -> Self {
+        let of = |value: fn(&Load) -> Option<f64>| load.and_then(value);
+        let sums = [
+            of(|load| Some(load.rates.gets)),
+            of(|load| Some(load.rates.puts)),
+            of(|load| load.get_p99().map(|micros| micros as f64)),
+            of(|load| load.put_p99().map(|micros| micros as f64)),
+            of(|load| Some(load.rates.failures)),
+            gauges.lag,
+            gauges.disk_ratio.map(|used| used * 100.0),
+            gauges.hints,
+            of(|load| load.cpu_ratio).map(|used| used * 100.0),
+            gauges.memory_bytes,
+            of(|load| load.disk_latency_us),
+        ];
+        Self {
+            from,
+            to,
+            samples: 1.0,
+            sums: sums.map(|value| value.map_or(f32::NAN, |value| value as f32)),
+        }
+    }
+}
+
 impl MeasuredInterval for MetricSums {
     fn from(&self) -> Millis {
         self.from
@@ -68,26 +112,34 @@ impl NodeSeries {
     /// Records the node's metrics for the interval between two samples. `observed_at` is the sample
     /// time on the connected node's clock.
     pub(super) fn record(&mut self, node: &Node, from: Millis, to: Millis, observed_at: Millis) {
-        let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
         let stats = node.current_stats();
-        let kept = stats.map(|stats| {
-            stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add) as f64
-        });
-        let sums = [
-            of(|load| Some(load.rates.gets)),
-            of(|load| Some(load.rates.puts)),
-            of(|load| load.get_p99().map(|micros| micros as f64)),
-            of(|load| load.put_p99().map(|micros| micros as f64)),
-            of(|load| Some(load.rates.failures)),
-            node.lag().age(observed_at).map(|age| age as f64),
-            stats.and(node.disk_used_ratio()).map(|used| used * 100.0),
-            kept,
-            node.cpu_ratio().map(|used| used * 100.0),
-            node.memory_bytes().map(|bytes| bytes as f64),
-            node.disk_latency_us(),
-        ];
-        let sums = sums.map(|value| value.map_or(f32::NAN, |value| value as f32));
-        self.0.push(MetricSums { from, to, samples: 1.0, sums });
+        let gauges = NodeGauges {
+            lag: node.lag().age(observed_at).map(|age| age as f64),
+            disk_ratio: stats.and(node.disk_used_ratio()),
+            hints: stats.map(|stats| {
+                stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add) as f64
+            }),
+            memory_bytes: node.memory_bytes().map(|bytes| bytes as f64),
+        };
+        self.0.push(MetricSums::new(from, to, node.load.as_ref(), gauges));
+    }
+
+    /// Replaces the intervals that were derived from the nodes' history.
+    pub(super) fn set_recorded(&mut self, intervals: impl Iterator<Item = RecordedInterval>) {
+        let convert = |RecordedInterval { from, to, sample, lag }| {
+            let load = sample.as_ref().map(Load::from_sample);
+            let gauge = |value: fn(&Sample) -> Option<f64>| sample.as_ref().and_then(value);
+            let gauges = NodeGauges {
+                lag: Some(lag as f64),
+                disk_ratio: gauge(|sample| sample.disk_used_ratio),
+                hints: gauge(|sample| Some(sample.hints as f64)),
+                memory_bytes: gauge(|sample| {
+                    (sample.resident_bytes > 0).then_some(sample.resident_bytes as f64)
+                }),
+            };
+            MetricSums::new(from, to, load.as_ref(), gauges)
+        };
+        self.0.set_recorded(intervals.map(convert).collect());
     }
 
     /// Returns the mean of a metric in each time slice, or `None` for a slice without data.

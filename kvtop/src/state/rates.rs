@@ -1,8 +1,9 @@
 //! Computes request rates from the change in a node's counters between two statistics reports.
 
 use super::Millis;
-use proto::histogram::{BUCKETS, dense, quantile};
-use proto::v1::{Histogram, NodeStats, ResourceUsage, StorageStats};
+use kvd_history::samples;
+use proto::histogram::{BUCKETS, quantile};
+use proto::v1::{NodeStats, Period, Sample, StorageStats};
 use std::ops::{Add, Mul};
 
 /// The minimum interval between two statistics reports that is required to compute a rate. Over a
@@ -57,7 +58,8 @@ pub struct Load {
     pub rates: Rates,
     pub gets: LatencyHistogram,
     pub puts: LatencyHistogram,
-    pub storage: StorageLoad,
+    /// `None` in the nodes' history, which does not record it.
+    pub storage: Option<StorageLoad>,
     /// The fraction of the node's CPU cores that it used. `None` if its release does not report that.
     pub cpu_ratio: Option<f64>,
     /// The mean time to write and sync a commit group. `None` if there was none.
@@ -75,6 +77,26 @@ pub struct StorageLoad {
 }
 
 impl Load {
+    pub(super) fn from_sample(sample: &Sample) -> Self {
+        let rate = |count: u64| {
+            count as f64 * 1000.0 / sample.to_ms.saturating_sub(sample.from_ms).max(1) as f64
+        };
+        Self {
+            rates: Rates {
+                gets: rate(sample.gets),
+                puts: rate(sample.puts),
+                failures: rate(samples::count_failures(sample)),
+                read_repairs: rate(sample.read_repairs),
+                siblings: rate(sample.siblings_seen),
+            },
+            gets: Box::new(samples::count_buckets(&sample.get_latency)),
+            puts: Box::new(samples::count_buckets(&sample.put_latency)),
+            storage: None,
+            cpu_ratio: sample.cpu_ratio,
+            disk_latency_us: sample.disk_latency_us.map(|micros| micros as f64),
+        }
+    }
+
     /// Returns the p99 get latency in microseconds.
     pub fn get_p99(&self) -> Option<u64> {
         quantile(&self.gets, 0.99)
@@ -124,7 +146,8 @@ impl CounterTracker {
         if passed < REPORT_GAP_MIN {
             return false;
         }
-        self.load = Some(compute_load(&self.base, stats, passed as f64 / 1000.0));
+        self.load =
+            Some(compute_load(&self.base, stats, Period { from_ms: self.base_at, to_ms: at }));
         (self.base, self.base_at) = (stats.clone(), at);
         true
     }
@@ -138,58 +161,25 @@ fn has_restarted(before: &NodeStats, after: &NodeStats) -> bool {
         || counters(before).iter().zip(counters(after)).any(|(b, a)| a < *b)
 }
 
-fn compute_load(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
-    let rate = |count: fn(&NodeStats) -> u64| (count(after) - count(before)) as f64 / seconds;
+fn compute_load(before: &NodeStats, after: &NodeStats, period: Period) -> Load {
+    let seconds = (period.to_ms - period.from_ms) as f64 / 1000.0;
     let [old, new] = [before, after].map(|stats| stats.storage.unwrap_or_default());
     let growth = |count: fn(&StorageStats) -> u64| count(&new).saturating_sub(count(&old)) as f64;
     let (hits, misses) = (growth(|s| s.cache_hits), growth(|s| s.cache_misses));
-    let resources = before.resources.zip(after.resources);
-    Load {
-        cpu_ratio: resources.map(|(old, new)| compute_cpu_ratio(old, new, seconds)),
-        disk_latency_us: resources.and_then(|(old, new)| compute_disk_latency_us(old, new)),
-        storage: StorageLoad {
-            merged_bytes_per_s: growth(|s| s.merged_bytes) / seconds,
-            stall_ratio: (growth(|s| s.write_stall_ms) / 1000.0 / seconds).min(1.0),
-            cache_hit_ratio: (hits + misses > 0.0).then(|| hits / (hits + misses)),
-        },
-        rates: Rates {
-            gets: rate(|s| s.gets),
-            puts: rate(|s| s.puts) + rate(|s| s.deletes),
-            failures: rate(|s| s.failures),
-            read_repairs: rate(|s| s.read_repairs),
-            siblings: rate(|s| s.siblings_seen),
-        },
-        gets: compute_histogram_delta(before.get_latency.as_ref(), after.get_latency.as_ref()),
-        puts: compute_histogram_delta(before.put_latency.as_ref(), after.put_latency.as_ref()),
-    }
-}
-
-fn compute_cpu_ratio(before: ResourceUsage, after: ResourceUsage, seconds: f64) -> f64 {
-    let used_seconds = after.cpu_time_us.saturating_sub(before.cpu_time_us) as f64 / 1e6;
-    (used_seconds / seconds / f64::from(after.cpu_count.max(1))).min(1.0)
-}
-
-fn compute_disk_latency_us(before: ResourceUsage, after: ResourceUsage) -> Option<f64> {
-    let commits = after.commits.saturating_sub(before.commits);
-    let time_us = after.commit_time_us.saturating_sub(before.commit_time_us);
-    (commits > 0).then(|| time_us as f64 / commits as f64)
-}
-
-fn compute_histogram_delta(
-    before: Option<&Histogram>,
-    after: Option<&Histogram>,
-) -> LatencyHistogram {
-    let dense = |histogram: Option<&Histogram>| histogram.map_or([0; BUCKETS], dense);
-    let mut counts = Box::new(dense(after));
-    for (count, old) in counts.iter_mut().zip(dense(before)) {
-        *count = count.saturating_sub(old);
-    }
-    counts
+    let mut load = Load::from_sample(&samples::measure(before, after, period));
+    load.rates.failures = (after.failures - before.failures) as f64 / seconds;
+    load.storage = Some(StorageLoad {
+        merged_bytes_per_s: growth(|s| s.merged_bytes) / seconds,
+        stall_ratio: (growth(|s| s.write_stall_ms) / 1000.0 / seconds).min(1.0),
+        cache_hit_ratio: (hits + misses > 0.0).then(|| hits / (hits + misses)),
+    });
+    load
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::v1::Histogram;
 
     fn make_stats(gets: u64, started_at_ms: u64) -> NodeStats {
         NodeStats { gets, started_at_ms, ..Default::default() }

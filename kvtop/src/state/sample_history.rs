@@ -124,11 +124,16 @@ impl Cluster {
     /// Copies the metric histories, event log and layout from another cluster state, `now`.
     /// Individual samples do not contain this data.
     fn copy_history_from(&mut self, now: &Self) {
-        self.history.clone_from(&now.history);
+        self.copy_charts_from(now);
         self.lags.clone_from(&now.lags);
-        self.node_series.clone_from(&now.node_series);
         self.log = now.log.snapshot_until(self.view.observed_at_ms);
         self.details.rings.clone_from(&now.details.rings);
+    }
+
+    /// Copies the data of the charts from the current cluster state, `now`.
+    pub fn copy_charts_from(&mut self, now: &Self) {
+        self.history.clone_from(&now.history);
+        self.node_series.clone_from(&now.node_series);
     }
 }
 

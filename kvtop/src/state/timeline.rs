@@ -1,9 +1,10 @@
-//! A 30-minute timeline that keeps recent samples at full resolution and downsamples older ones.
+//! A timeline of measurements. It keeps kvtop's own samples for 30 minutes, of which it downsamples the
+//! older ones, and the samples that the nodes recorded for the displayed window.
 
 use super::Millis;
 use std::collections::VecDeque;
 
-/// The time span of the history.
+/// The time for which kvtop keeps its own samples.
 pub const HISTORY_SPAN: Millis = 30 * 60_000;
 
 /// The resolution of downsampled data.
@@ -28,12 +29,24 @@ pub(super) struct Timeline<S> {
     fine_span: Millis,
     coarse: VecDeque<S>,
     fine: VecDeque<S>,
+    /// The intervals that the nodes recorded. They can overlap the others.
+    recorded: VecDeque<S>,
 }
 
 impl<S: MeasuredInterval> Timeline<S> {
     /// Creates a timeline that keeps samples at full resolution for the duration `fine_span`.
     pub(super) fn new(fine_span: Millis) -> Self {
-        Self { fine_span, coarse: VecDeque::new(), fine: VecDeque::new() }
+        Self {
+            fine_span,
+            coarse: VecDeque::new(),
+            fine: VecDeque::new(),
+            recorded: VecDeque::new(),
+        }
+    }
+
+    /// Replaces the intervals that the nodes recorded.
+    pub(super) fn set_recorded(&mut self, intervals: Vec<S>) {
+        self.recorded = intervals.into();
     }
 
     pub(super) fn push(&mut self, sample: S) {
@@ -62,13 +75,26 @@ impl<S: MeasuredInterval> Timeline<S> {
         self.coarse.iter().chain(&self.fine)
     }
 
-    /// Returns the intervals that overlap the range from `from` to `to`, newest first.
+    /// Returns the intervals that overlap the range from `from` to `to`, newest first. Recorded intervals
+    /// are used unless kvtop's own cover the start of the range, and replace those of the same time.
     pub(super) fn overlapping(&self, from: Millis, to: Millis) -> impl Iterator<Item = &S> {
-        let [coarse, fine] = [&self.coarse, &self.fine].map(|intervals| {
-            intervals.range(..intervals.partition_point(|interval| interval.from() < to))
-        });
-        coarse.chain(fine).rev().take_while(move |interval| interval.to() > from)
+        let own =
+            find_overlapping(&self.fine, from, to).chain(find_overlapping(&self.coarse, from, to));
+        let is_covered = own.clone().last().is_some_and(|oldest| oldest.from() <= from);
+        let recorded = find_overlapping(&self.recorded, from, to).filter(move |_| !is_covered);
+        let recorded_until = recorded.clone().next().map_or(0, S::to);
+        own.take_while(move |interval| interval.from() >= recorded_until).chain(recorded)
     }
+}
+
+/// Returns the intervals that overlap the range from `from` to `to`, newest first.
+fn find_overlapping<S: MeasuredInterval>(
+    intervals: &VecDeque<S>,
+    from: Millis,
+    to: Millis,
+) -> impl Iterator<Item = &S> + Clone {
+    let earlier = intervals.range(..intervals.partition_point(|interval| interval.from() < to));
+    earlier.rev().take_while(move |interval| interval.to() > from)
 }
 
 /// The time window that charts display.

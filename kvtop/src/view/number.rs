@@ -1,6 +1,7 @@
 //! Number formats that are specific to the dashboard. Unknown values are shown as `?`.
 
 use crate::state::Millis;
+use kvd_history::time::format_rfc3339_seconds;
 use proto::duration::{format_coarse, format_seconds};
 use proto::format::size_progress_compact;
 
@@ -68,6 +69,11 @@ pub fn format_millis_short(millis: Millis) -> String {
 /// Formats a sampling interval in seconds, such as `0.25s` or `1s`.
 pub fn format_interval(millis: Millis) -> String {
     format!("{}s", millis as f64 / 1000.0)
+}
+
+/// Formats a timestamp in UTC as month, day, hour and minute, such as `11-23 14:02`.
+pub(crate) fn format_day_and_minute(unix_ms: u64) -> String {
+    format_rfc3339_seconds(unix_ms)["2026-".len().."2026-11-23T14:02".len()].replace('T', " ")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use kvtop::view::{self, theme::Theme};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
-fn type_keys(app: &mut App, keys: &str) {
+pub(crate) fn type_keys(app: &mut App, keys: &str) {
     for c in keys.chars() {
         let code = match c {
             '\n' => KeyCode::Enter,
@@ -27,7 +27,7 @@ fn visible_node_names(app: &App) -> Vec<String> {
     app.visible_nodes().iter().map(|node| node.view.name.clone()).collect()
 }
 
-fn render_frame(app: &App) -> String {
+pub(crate) fn render_frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 120, 40))
 }
 

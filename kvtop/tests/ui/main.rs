@@ -7,6 +7,7 @@ mod fixture;
 mod frames;
 mod fuzz;
 mod grid;
+mod history;
 mod input;
 mod live;
 mod recording;

@@ -55,6 +55,8 @@ const COMMANDS: &str = "
     nodes wait n2 --for up
     nodes drain n2 --yes
     nodes undrain n2 --yes
+    incidents
+    incidents show
     nodes hold n2 --for 1h --yes
     ring show
     ring views

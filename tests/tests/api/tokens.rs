@@ -189,6 +189,43 @@ fn token_rights_are_enforced_and_audited_over_grpc_and_http() {
 }
 
 #[test]
+fn changes_record_the_token_and_only_admins_read_audit_events() {
+    let tokens = Tokens::create();
+    let cluster = Cluster::start_tls_with(2, |node| tokens.configure(node));
+    let read = |name, args: &[&str]| {
+        let output = run_ok(
+            tokens
+                .kvctl(&cluster, name, args)
+                .with_env("USER", "mallory")
+                .with_env("KVCTL_OUTPUT", "json"),
+        );
+        serde_json::from_slice::<Value>(&output).unwrap()["data"].take()
+    };
+    read("ops", &["keyspaces", "create", "logs"]);
+    read("ops", &["quorum", "set", "logs", "--w", "1", "--yes"]);
+    let ops = read("app", &["ops", "list"]);
+    assert_eq!(
+        Vec::from_iter(ops.as_array().unwrap().iter().map(|op| &op["by"])),
+        ["ops", "ops"],
+        "{ops:#}"
+    );
+    assert_denied(tokens.kvctl(&cluster, "app", &["scrub", "start"]), "token app");
+
+    let audited = read("ops", &["events", "--code", "audit"]);
+    let callers = Vec::from_iter(audited.as_array().unwrap().iter().map(|event| &event["caller"]));
+    assert_eq!(callers, ["admin", "ops", "ops", "app"], "{audited:#}");
+    assert_denied(tokens.kvctl(&cluster, "app", &["events", "--code", "AUDIT"]), "token app");
+    let visible = read("app", &["events"]).to_string();
+    assert!(visible.contains("(by ops)") && !visible.contains("AUDIT"), "{visible}");
+    let client = tokens.connect(&cluster, "app");
+    let view =
+        cluster.block_on(client.call(proto::v1::GetClusterRequest::default(), None)).unwrap();
+    assert!(!view.events.is_empty() && view.events.iter().all(|event| event.caller.is_empty()));
+    let anonymous = cluster.kvctl(&["incidents"]).with_tls(&without_certificate(&cluster));
+    assert_denied(anonymous, "--token-file");
+}
+
+#[test]
 fn admin_token_does_not_grant_the_node_to_node_api() {
     let tokens = Tokens::create();
     let cluster = Cluster::start_tls_with(1, |node| tokens.configure(node));

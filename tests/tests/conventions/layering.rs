@@ -14,9 +14,18 @@ type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 #[test]
 fn module_dependencies_are_acyclic() {
     // Between crates, the compiler enforces this.
-    let daemon =
-        ["cluster", "coordinator", "core", "maintenance", "net", "redis", "runtime", "storage"]
-            .map(|name| format!("kvd/crates/{name}"));
+    let daemon = [
+        "cluster",
+        "coordinator",
+        "core",
+        "maintenance",
+        "net",
+        "recorder",
+        "redis",
+        "runtime",
+        "storage",
+    ]
+    .map(|name| format!("kvd/crates/{name}"));
     for member in
         daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto", "proto/client"])
     {

@@ -4,6 +4,7 @@
 use super::help::{list_commands, read_help};
 use kvd_conditions::{Kind, level_name, rank_level, stop_effect_name};
 use proto::error::{code_name, grpc_code, http_status};
+use proto::event::EventCode;
 use proto::v1::{ErrorCode, ErrorDetail, StopEffect};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -108,6 +109,20 @@ fn condition_reference_is_current() {
     let table =
         render_table("Code | Level | Meaning | Remedy | Stopping | Alert", &Vec::from_iter(rows));
     check_region("conditions.md", "proto/conditions/src/kinds.rs", &table);
+}
+
+#[test(quick)]
+fn event_reference_is_current() {
+    let mut rows = Vec::from_iter(
+        EventCode::ALL.iter().map(|code| format!("`{}` | {}", code.name(), code.meaning())),
+    );
+    rows.sort();
+    check_region("conditions.md", "proto/src/event.rs", &render_table("Code | Meaning", &rows));
+    let is_condition = |code: &EventCode| Kind::from_code(code.name()).is_some();
+    assert!(
+        !EventCode::ALL.iter().any(is_condition),
+        "events and conditions share one set of codes"
+    );
 }
 
 /// Checks or updates the region of a page that is marked as generated from `source`.

@@ -9,6 +9,7 @@ mod data_directory;
 mod failure_detector;
 mod full_disk;
 mod histories;
+mod incidents;
 mod injection;
 mod lost_keys;
 mod network;

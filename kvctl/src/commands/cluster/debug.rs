@@ -26,7 +26,7 @@ const SCHEMA: Schema = Schema::enveloped::<Bundle>("kvctl.debug.bundle/v1");
 
 /// The kvctl commands that report cluster-wide state. The debug bundle runs each of them once,
 /// against a single node.
-const CLUSTER_COMMANDS: [&str; 16] = [
+const CLUSTER_COMMANDS: [&str; 17] = [
     "version",
     "nodes list",
     "ring views",
@@ -43,6 +43,7 @@ const CLUSTER_COMMANDS: [&str; 16] = [
     "compact status",
     "certs list",
     "check",
+    "incidents",
 ];
 
 /// The kvctl commands that the debug bundle runs against every node, because their output may

@@ -1,70 +1,75 @@
-//! `events`: lists the recent events that the nodes recorded.
+//! `events`: lists the events that the nodes recorded.
 
+use super::recorded::{
+    Coverage, EventJson, PeriodArgs, fetch_events, level_cell, merge_events, tone_for_level,
+};
 use crate::args::format::Format;
-use crate::args::units::parse_duration;
 use crate::command::{Properties, READ, Run};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::table::{Cell, Table, Tone};
+use crate::output::table::Table;
 use crate::output::{self, CommandResult, Envelope, Names, Schema, to_json_line, warn_incomplete};
 use crate::poller::Poller;
 use crate::printable::escape_control_chars;
-use crate::time::{format_rfc3339, now_ms};
-use clap::Args;
-use proto::natural;
+use clap::{Args, ValueEnum};
+use kvd_conditions::Kind;
+use kvd_history::events::{self, EVENTS_MAX};
+use proto::event::EventCode;
 use proto::v1::{Event, EventsReply, EventsRequest, Level};
-use schemars::JsonSchema;
-use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const SCHEMA: Schema = Schema::enveloped::<Vec<ObservedEvent>>("kvctl.events/v1");
+const SCHEMA: Schema = Schema::enveloped::<Vec<EventJson>>("kvctl.events/v1");
 
 /// Polling interval for `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time window within which identical events from different nodes are merged into one. The window
-/// allows for clock skew.
-const MERGE_WINDOW_MS: u64 = 10_000;
-
-/// Number of events that a node retains.
-const RETAINED_EVENTS: usize = 1024;
-
-/// An event and the nodes that observed it.
-#[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
-struct ObservedEvent {
-    /// The time at which the event was first observed, according to the clock of the node that
-    /// observed it.
-    at: String,
-    #[serde(skip)]
-    at_ms: u64,
-    level: &'static str,
-    nodes: Vec<String>,
-    text: String,
-}
-
-/// Show recent cluster events
+/// Show the events that the nodes have recorded
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each node keeps its last 1024 events in memory until it restarts. An event that several nodes
-observed at about the same time is shown once, with the nodes that observed it.
+Each node keeps its events for 30 days, and returns the newest 1024 that match. An event that several
+nodes observed at about the same time is shown once, and repeated work is added up. The entries of the
+audit log have the code AUDIT, and are shown only with admin permission.
 
 Examples:
   kvctl events
   kvctl events --since 10m --node n2
+  kvctl events --since 12h --until 6h --level degraded
+  kvctl events --code NODE_DOWN,AUDIT
   kvctl events --follow -o jsonl | jq 'select(.level != \"ok\")'")]
 pub(crate) struct EventsArgs {
     /// Keep running and print new events as they occur
-    #[arg(long)]
-    pub follow: bool,
-    /// Show only events newer than this duration, such as 10m
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    pub since: Option<Duration>,
+    #[arg(long, conflicts_with = "until")]
+    follow: bool,
+    #[command(flatten)]
+    period: PeriodArgs,
+    /// Show only events of this severity or a worse one
+    #[arg(long, visible_alias = "severity", value_name = "LEVEL")]
+    level: Option<Severity>,
+    /// Show only events with these codes, which include those of conditions
+    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = parse_code)]
+    code: Vec<&'static str>,
     /// Show only events observed by this node
     #[arg(long, value_name = "NODE")]
-    pub node: Option<String>,
+    node: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Severity {
+    Ok,
+    Degraded,
+    Critical,
+}
+
+fn parse_code(text: &str) -> Result<&'static str, String> {
+    let code =
+        EventCode::from_name(text).map(EventCode::name).or(Kind::from_code(text).map(Kind::code));
+    code.ok_or_else(|| {
+        let names = Vec::from_iter(EventCode::ALL.iter().map(|code| code.name())).join(", ");
+        format!("expected a code that `kvctl help conditions` lists, or one of {names}")
+    })
 }
 
 impl Run for EventsArgs {
@@ -80,68 +85,63 @@ impl Run for EventsArgs {
         }
     }
 
+    fn validate(&self) -> Result<(), Failure> {
+        self.period.validate()
+    }
+
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-        let Self { follow, since, node } = self;
-        let node = node.unwrap_or_default();
-        let since = since.map(|ago| now_ms().saturating_sub(ago.as_millis() as u64));
-        let mut last = EventCursor { from_ms: since.unwrap_or(0), ..EventCursor::default() };
-        let reply = fetch_events(connection, &node, last.from_ms).await?;
-        let errors: Vec<String> = collect_node_errors(&reply);
-        let is_truncated = reply.nodes.iter().any(|node| has_discarded_events(&node.events));
+        let mut request = self.to_request();
+        let mut last = EventCursor { from_ms: request.since_ms, ..EventCursor::default() };
+        let reply = fetch_events(connection, &request).await?;
+        let mut coverage = Coverage::default();
+        coverage.add_events(&reply);
+        let is_truncated = reply.nodes.iter().any(|node| node.truncated);
         if is_truncated {
             warn_incomplete(&format!(
-                "output truncated to the last {RETAINED_EVENTS} events of each node"
+                "output truncated to the last {EVENTS_MAX} events of each node; use --until to show earlier ones"
             ));
         }
-        let seen = merge_events(last.take_new_events(reply));
-        if !follow {
-            print_table(settings, seen, is_truncated)?;
-            if errors.is_empty() {
-                return Ok(Exit::Ok);
-            }
-            return Err(Failure::new(
-                Exit::Partial,
-                "INCOMPLETE",
-                "some nodes could not be queried",
-            )
-            .why(errors.join("; ")));
+        if !self.follow {
+            print_table(settings, to_json(merge_events(reply)), is_truncated)?;
+            return coverage.check();
         }
-        errors.iter().for_each(|reason| warn_incomplete(&format!("no response: {reason}")));
-        print_lines(settings, &seen)?;
+
+        if let Err(incomplete) = coverage.check() {
+            warn_incomplete(&incomplete.summary());
+        }
+        print_lines(settings, &to_json(events::merge(last.take_new_events(reply))))?;
         let mut poller = Poller::new(None);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let answer = fetch_events(connection, &node, last.since_ms()).await;
+            request.since_ms = last.since_ms();
+            let answer = fetch_events(connection, &request).await;
             if let Some(reply) = poller.handle_poll_result(connection, answer).await? {
-                print_lines(settings, &merge_events(last.take_new_events(reply)))?;
+                print_lines(settings, &to_json(events::merge(last.take_new_events(reply))))?;
             }
         }
     }
 }
 
-async fn fetch_events(
-    connection: &Connection,
-    node: &str,
-    since_ms: u64,
-) -> Result<EventsReply, Failure> {
-    connection
-        .call("fetching events", RetryPolicy::Read, |_| EventsRequest {
-            node: node.to_owned(),
-            since_ms,
-        })
-        .await
+impl EventsArgs {
+    fn to_request(&self) -> EventsRequest {
+        let level_min = match self.level {
+            None | Some(Severity::Ok) => Level::Unspecified,
+            Some(Severity::Degraded) => Level::Degraded,
+            Some(Severity::Critical) => Level::Critical,
+        };
+        EventsRequest {
+            node: self.node.clone().unwrap_or_default(),
+            since_ms: self.period.since.unwrap_or(0),
+            // In the request, 0 means the present.
+            until_ms: self.period.until.map_or(0, |until_ms| until_ms.max(1)),
+            level_min: level_min.into(),
+            codes: self.code.iter().map(|code| (*code).to_owned()).collect(),
+        }
+    }
 }
 
-/// Returns whether a node may have discarded events of the requested time range.
-fn has_discarded_events(events: &[Event]) -> bool {
-    events.len() >= RETAINED_EVENTS && events[0].seq > 1
-}
-
-fn collect_node_errors(reply: &EventsReply) -> Vec<String> {
-    let silent = reply.nodes.iter().filter(|node| !node.error.is_empty());
-    let mut silent: Vec<String> = silent.map(|it| format!("{} {}", it.node, it.error)).collect();
-    natural::sort(&mut silent);
-    silent
+fn to_json(seen: Vec<events::ObservedEvent>) -> Vec<EventJson> {
+    seen.into_iter().map(EventJson::from).collect()
 }
 
 /// The position of the last event printed for each node.
@@ -178,50 +178,25 @@ impl EventCursor {
     }
 }
 
-/// Sorts events by time and merges those that several nodes observed at about the same time.
-fn merge_events(mut events: Vec<(String, Event)>) -> Vec<ObservedEvent> {
-    proto::sort::by_key(&mut events, |(_, event)| event.at_ms);
-    let mut all: Vec<ObservedEvent> = Vec::new();
-    for (node, event) in events {
-        let level = level_name(event.level());
-        let recent = all.partition_point(|seen| seen.at_ms + MERGE_WINDOW_MS < event.at_ms);
-        let same = |seen: &ObservedEvent| {
-            seen.text == event.text && seen.level == level && !seen.nodes.contains(&node)
-        };
-        match all[recent..].iter().position(same) {
-            Some(at) => all[recent + at].nodes.push(node),
-            None => all.push(ObservedEvent {
-                at: format_rfc3339(event.at_ms),
-                at_ms: event.at_ms,
-                level,
-                nodes: vec![node],
-                text: event.text,
-            }),
-        }
-    }
-    all.iter_mut().for_each(|seen| natural::sort(&mut seen.nodes));
-    all
-}
-
 fn print_table(
     settings: &Settings,
-    seen: Vec<ObservedEvent>,
+    seen: Vec<EventJson>,
     is_truncated: bool,
 ) -> Result<(), Failure> {
-    let mut table = Table::new(&["AT", "LEVEL", "EVENT", "SEEN BY"]);
+    let mut table = Table::new(&["AT", "LEVEL", "EVENT", "SEEN BY", "CODE"]);
     for event in &seen {
-        let tone = tone_for_level(event.level);
         table.add_row(vec![
             event.at.as_str().into(),
-            Cell::with_tone(event.level, tone),
+            level_cell(event.level),
             event.text.as_str().into(),
             event.nodes.join(" ").into(),
+            event.code.as_deref().unwrap_or("-").into(),
         ]);
     }
     let answer = CommandResult {
         envelope: &Envelope::without_cluster(SCHEMA.name, seen).with_truncation(is_truncated),
         heading: String::new(),
-        table: table.with_optional_columns(&["SEEN BY"]),
+        table: table.with_optional_columns(&["CODE", "SEEN BY"]),
         names: Names::default(),
     };
     answer.print(settings)
@@ -229,8 +204,8 @@ fn print_table(
 
 /// Prints one line per event. Columns are not aligned, because the widths of events that have yet
 /// to arrive are unknown.
-fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failure> {
-    let line = |event: &ObservedEvent| match settings.format {
+fn print_lines(settings: &Settings, seen: &[EventJson]) -> Result<(), Failure> {
+    let line = |event: &EventJson| match settings.format {
         Format::Json | Format::Jsonl => to_json_line(event),
         _ => {
             let level =
@@ -244,50 +219,13 @@ fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failur
     output::write(lines.as_bytes())
 }
 
-fn tone_for_level(level: &str) -> Tone {
-    match level {
-        "degraded" => Tone::Warning,
-        "critical" => Tone::Alarm,
-        _ => Tone::Plain,
-    }
-}
-
-fn level_name(level: Level) -> &'static str {
-    match level {
-        Level::Ok | Level::Unspecified => "ok",
-        Level::Degraded => "degraded",
-        Level::Critical => "critical",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use proto::v1::NodeEvents;
 
     fn make_event(seq: u64, at_ms: u64, text: &str) -> Event {
-        Event { seq, at_ms, text: text.into(), level: Level::Degraded as i32 }
-    }
-
-    #[test]
-    fn same_event_from_several_nodes_is_merged() {
-        let seen = |node: &str, at_ms, text: &str| (node.to_owned(), make_event(1, at_ms, text));
-        let all = merge_events(vec![
-            seen("n10", 2_000, "n3 down"),
-            seen("n2", 1_000, "n3 down"),
-            seen("n2", 2_500, "n3 up"),
-            seen("n2", 3_000, "n3 down"),
-            seen("n10", 60_000, "n3 down"),
-        ]);
-        let reported: Vec<_> =
-            all.iter().map(|it| (it.text.as_str(), it.nodes.join(" "))).collect();
-        let expected =
-            [("n3 down", "n2 n10"), ("n3 up", "n2"), ("n3 down", "n2"), ("n3 down", "n10")];
-        assert_eq!(reported, expected.map(|(text, nodes)| (text, nodes.to_owned())));
-        assert_eq!(
-            all[0].at, "1970-01-01T00:00:01.000Z",
-            "the time must be that of the first observation"
-        );
+        Event { seq, at_ms, text: text.into(), ..Event::default() }
     }
 
     #[test]
@@ -298,6 +236,7 @@ mod tests {
                 events: events.to_vec(),
                 ..Default::default()
             }],
+            nodes_omitted: 0,
         };
         let mut last = EventCursor::default();
         let (first, second) = (make_event(8, 10, "a"), make_event(9, 10, "b"));

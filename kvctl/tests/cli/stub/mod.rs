@@ -530,7 +530,7 @@ impl Admin for StubService {
 
     async fn events(&self, _: Request<EventsRequest>) -> Result<Response<EventsReply>, Status> {
         let nodes = self.plans.lock().unwrap().events.clone();
-        Ok(Response::new(EventsReply { nodes }))
+        Ok(Response::new(EventsReply { nodes, nodes_omitted: 0 }))
     }
 
     async fn acknowledge_loss(

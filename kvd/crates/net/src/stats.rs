@@ -1,5 +1,6 @@
 //! Statistics about client requests.
 
+pub mod failures;
 pub mod requests;
 pub mod traffic;
 
@@ -22,6 +23,8 @@ pub struct Stats {
     pub deletes: AtomicCounter,
     /// The number of client requests that failed or were rejected.
     pub failures: AtomicCounter,
+    /// The same failures by keyspace and error code.
+    pub recent_failures: failures::RecentFailures,
     /// The number of client requests that were rejected before their bodies were read.
     pub refused: AtomicCounter,
     /// Request counts and latencies by keyspace.
@@ -63,8 +66,14 @@ impl RecentProblem {
 impl Stats {
     /// Counts a request that was rejected before it reached its handler.
     pub fn count_early_rejection(&self, failure: &ErrorDetail) {
-        self.failures.increment();
+        self.count_failures("", failure.code(), 1);
         self.record_overload(failure);
+    }
+
+    /// Counts failed requests. `keyspace` must exist, or be empty if it is unknown.
+    pub fn count_failures(&self, keyspace: &str, code: ErrorCode, requests: u64) {
+        self.failures.increment_by(requests);
+        self.recent_failures.add(keyspace, code, requests);
     }
 
     /// Records the reason for a failure if it is overload.

@@ -72,6 +72,8 @@ const LOST_AND_FOUND: &str = "lost+found";
 pub const STORE_DIR: &str = "store";
 /// The subdirectory that contains the values that were removed after a rollback.
 pub const QUARANTINE_DIR: &str = "quarantine";
+/// The subdirectory that contains the node's events and samples.
+pub const HISTORY_DIR: &str = "history";
 
 /// An error that prevents a data directory from being used.
 #[derive(Debug, thiserror::Error)]
@@ -515,7 +517,7 @@ fn is_node_file(name: &str) -> bool {
     let is_audit_log = name.starts_with("audit.") && name.ends_with(".jsonl");
     is_audit_log
         || name.starts_with(IDENTITY_FILE)
-        || [LOCK_FILE, STORE_DIR, QUARANTINE_DIR, LOST_AND_FOUND].contains(&name)
+        || [LOCK_FILE, STORE_DIR, QUARANTINE_DIR, HISTORY_DIR, LOST_AND_FOUND].contains(&name)
 }
 
 /// Formats a boot ID for the identity file. A new database has no boot ID, which is written as
@@ -573,7 +575,7 @@ fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
     for entry in fs::read_dir(path).map_err(io_error_mapper(path, "list the data directory"))? {
         let name = entry.map_err(io_error_mapper(path, "list the data directory"))?.file_name();
         let name = name.to_string_lossy().into_owned();
-        if ![LOCK_FILE, "identity.toml.new", LOST_AND_FOUND].contains(&&*name) {
+        if ![LOCK_FILE, "identity.toml.new", HISTORY_DIR, LOST_AND_FOUND].contains(&&*name) {
             return Err(DirectoryError::NotDataDirectory(path.to_owned(), name));
         }
     }

@@ -15,6 +15,8 @@ use kvd_net::listener::trace::Trace;
 use kvd_net::stats::traffic::{Counts, FinishedRequest, Sender, SizedKey};
 use kvd_runtime::clock;
 use proto::v1::{ErrorCode, Sibling, SlowRequest};
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -29,6 +31,8 @@ pub(super) struct RequestMeter<'a> {
     /// `None` until the request has ended.
     outcome: Option<Result<(), ErrorCode>>,
     pub(super) counts: Counts,
+    /// The keyspaces of a batch that differ from the one in `summary`, by position.
+    pub(super) other_keyspaces: BTreeMap<u64, String>,
     largest: Option<SizedKey>,
 }
 
@@ -43,6 +47,7 @@ impl<'a> RequestMeter<'a> {
             started_at: clock::now(),
             outcome: None,
             counts: Counts { requests: 1, ..Counts::default() },
+            other_keyspaces: BTreeMap::new(),
             largest: None,
         }
     }
@@ -82,13 +87,29 @@ impl<'a> RequestMeter<'a> {
         self.track_size(key, bytes);
     }
 
-    pub(super) fn count_failures(&mut self, code: ErrorCode, requests: u64) {
+    /// Counts the failure of the requests with these positions in the batch.
+    pub(super) fn count_failures(&mut self, code: ErrorCode, positions: Range<u64>) {
+        let mut requests = positions.end - positions.start;
         match code {
             ErrorCode::Overloaded => self.counts.throttled += requests,
             ErrorCode::KeyUnknown | ErrorCode::ConditionFailed => return,
             _ => self.counts.errors += requests,
         }
-        self.node.stats.failures.increment_by(requests);
+
+        let (node, cluster) = (self.node, self.node.cluster().ok());
+        let count = |name: &str, requests| {
+            // The name in a rejected request can be arbitrary text.
+            let name = if name.is_empty() { "default" } else { name };
+            let exists = cluster.iter().any(|cluster| cluster.layout.keyspace(name).is_some());
+            node.stats.count_failures(if exists { name } else { "" }, code, requests);
+        };
+        for (_, keyspace) in self.other_keyspaces.range(positions) {
+            count(keyspace, 1);
+            requests -= 1;
+        }
+        if requests > 0 {
+            count(&self.summary.keyspace, requests);
+        }
     }
 
     fn track_size(&mut self, key: &Bytes, bytes: u64) {
@@ -105,7 +126,7 @@ impl Drop for RequestMeter<'_> {
         let error = match self.outcome {
             Some(Ok(())) => "",
             Some(Err(code)) => {
-                self.count_failures(code, self.counts.requests);
+                self.count_failures(code, 0..self.counts.requests);
                 proto::error::code_name(code)
             }
             None => {

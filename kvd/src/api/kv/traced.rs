@@ -127,7 +127,7 @@ pub(in crate::api) async fn handle_get_many(
     for (key, outcome) in keys.iter().zip(reply.outcomes.iter().flat_map(|it| &it.outcome)) {
         match outcome {
             get_outcome::Outcome::Found(found) => meter.count_read(key, &found.siblings),
-            get_outcome::Outcome::Failed(failure) => meter.count_failures(failure.code(), 1),
+            get_outcome::Outcome::Failed(failure) => meter.count_failures(failure.code(), 0..1),
         }
     }
     Ok(reply)
@@ -173,7 +173,11 @@ pub(in crate::api) async fn handle_writes(
     let summary = describe_request("batch of writes", keyspace, &Bytes::new());
     let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
     meter.counts.requests = writes.len() as u64;
-    for write in &writes {
+    for (position, write) in (0..).zip(&writes) {
+        let keyspace = client::describe_write(write).1;
+        if keyspace != meter.summary.keyspace {
+            meter.other_keyspaces.insert(position, keyspace.to_owned());
+        }
         if let batch_write::Write::Put(put) = write {
             meter.count_written(&put.keyspace, &put.key, &put.value);
         }
@@ -181,9 +185,9 @@ pub(in crate::api) async fn handle_writes(
     let outcomes = meter
         .run(client::handle_write_many(daemon, extensions, writes, timeout_ms), no_participants)
         .await?;
-    for outcome in &outcomes {
+    for (position, outcome) in (0..).zip(&outcomes) {
         if let Some(put_outcome::Outcome::Failed(failure)) = &outcome.outcome {
-            meter.count_failures(failure.code(), 1);
+            meter.count_failures(failure.code(), position..position + 1);
         }
     }
     Ok(outcomes)

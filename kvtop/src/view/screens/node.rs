@@ -354,7 +354,7 @@ fn build_load_lines(node: &Node, context: &RenderContext<'_>) -> TextLines {
 fn build_storage_lines(node: &Node) -> TextLines {
     let Some(stats) = &node.view.stats else { return Vec::new() };
     let Some(storage) = stats.storage else { return Vec::new() };
-    let load = node.load.as_ref().map(|load| load.storage);
+    let load = node.load.as_ref().and_then(|load| load.storage);
     let percent = |ratio: Option<f64>| ratio.map_or_else(|| "-".into(), proto::format::percent);
     let activity = format!(
         "runs {}  merging {}/s  write stalls {}  cache hits {}",

@@ -5,7 +5,7 @@ use super::scale::Unit;
 use crate::event::ClickTarget;
 use crate::state::{Millis, Slices, Window};
 use crate::view::context::RenderContext;
-use crate::view::number::clock;
+use crate::view::number::{clock, format_day_and_minute};
 use crate::view::text::width;
 use crate::view::theme::{Hue, Palette};
 use ratatui::buffer::Buffer;
@@ -26,6 +26,8 @@ const SCALE_WIDTH: u16 = 6;
 /// The strength of the color at the bottom of a chart. It rises to 1 at the top.
 const BOTTOM_STRENGTH: f64 = 0.6;
 
+const DAY: Millis = 86_400_000;
+
 /// The period that the charts of a screen cover.
 #[derive(Clone, Copy)]
 pub(crate) struct TimeAxis {
@@ -40,9 +42,12 @@ impl TimeAxis {
     /// Returns the axis that ends at the latest sample, even while an earlier state is displayed.
     pub(crate) fn new(context: &RenderContext<'_>) -> Self {
         let (app, cluster) = (context.app, context.cluster);
-        let last = cluster.history.last_sample_time().unwrap_or(0).max(cluster.received_at);
-        let is_live = app.paused_since().is_none() && !app.is_stale();
-        Self { window: app.chart_window(last), marked: app.highlighted_range(cluster), is_live }
+        let is_live = app.paused_since().is_none() && !app.is_seeking() && !app.is_stale();
+        Self {
+            window: app.chart_window(cluster.chart_end()),
+            marked: app.highlighted_range(cluster),
+            is_live,
+        }
     }
 
     /// Renders the labels into the line below `plot`, and makes each of its columns clickable.
@@ -53,6 +58,8 @@ impl TimeAxis {
             [(span, Alignment::Left), (span / 2, Alignment::Center), (0, Alignment::Right)]
         {
             let label = match (self.is_live, back) {
+                // A time of day would be ambiguous.
+                (false, _) if span >= DAY => format_day_and_minute(end.saturating_sub(back)),
                 (false, _) => clock(end.saturating_sub(back)),
                 (true, 0) => "now".into(),
                 (true, _) => format!("-{}", Unit::Milliseconds.format_tick(back as f64)),
@@ -63,9 +70,40 @@ impl TimeAxis {
             }
         }
 
+        self.render_marks(context, line, buf);
+
         for (index, column) in (0..).zip(plot.columns()) {
             context
                 .add_click_region(column, ClickTarget::Time(self.column_time(index, plot.width)));
+        }
+    }
+
+    /// Marks the incidents and operations. A label keeps its text, and is underlined instead.
+    fn render_marks(self, context: &RenderContext<'_>, line: Rect, buf: &mut Buffer) {
+        let Window { end, span } = self.window;
+        let column_at = |at: Millis| {
+            let column = at.saturating_sub(end.saturating_sub(span)).min(span)
+                * u64::from(line.width)
+                / span.max(1);
+            (column as u16).min(line.width.saturating_sub(1))
+        };
+        let mut marks = context.app.marks();
+        marks.retain(|mark| mark.to >= end.saturating_sub(span) && mark.from <= end);
+        // Where marks share a column, the worst incident is visible.
+        marks.sort_by_key(|mark| mark.severity);
+        for mark in marks {
+            let (symbol, style) = match mark.severity {
+                Some(severity) => ("━", context.theme.severity_style(severity)),
+                None => ("◆", context.theme.text(Hue::Blue)),
+            };
+            for column in column_at(mark.from)..=column_at(mark.to) {
+                let Some(cell) = buf.cell_mut((line.x + column, line.y)) else { continue };
+                if [" ", "━", "◆"].contains(&cell.symbol()) {
+                    cell.set_symbol(symbol).set_style(style);
+                } else {
+                    cell.set_style(style.not_dim().underlined());
+                }
+            }
         }
     }
 

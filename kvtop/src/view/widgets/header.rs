@@ -7,6 +7,7 @@ use crate::state::{Cluster, Severity};
 use crate::view::number::{clock, format_millis};
 use crate::view::text::width;
 use crate::view::theme::{Hue, Theme, severity_symbol};
+use kvd_history::time::format_rfc3339_seconds;
 use proto::v1::NodeState;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
@@ -70,6 +71,9 @@ fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
             style: plain,
         });
     }
+    if let Some(missing) = app.missing_history() {
+        segments.push(Segment { text: missing.into(), rank: 3, style: plain });
+    }
     segments
 }
 
@@ -109,6 +113,15 @@ fn build_right_segments(app: &App, theme: &Theme, max_width: usize) -> Vec<Segme
         }
         _ => Segment { text: "read-only".into(), rank: 8, style: theme.dim() },
     };
+    if let Some(cluster) = app.cluster().filter(|_| !app.is_seeking())
+        && let Some(moment) = &cluster.recorded
+    {
+        let at = format_rfc3339_seconds(cluster.view.observed_at_ms);
+        let past = Segment { text: format!("PAST {at}"), rank: 0, style: theme.badge(Hue::Amber) };
+        let text = format!("rates over {}", format_millis((moment.span + 500) / 1_000 * 1_000));
+        let span = (moment.span > 0).then(|| Segment { text, rank: 2, style: theme.dim() });
+        return [rights].into_iter().chain(span).chain([past]).collect();
+    }
     vec![
         rights,
         Segment { text, rank: 0, style: state },
@@ -139,6 +152,7 @@ fn format_connection_status(app: &App, max_width: usize) -> (String, bool) {
         _ if app.replay_end.is_some() && app.paused_since().is_none() => {
             ("REPLAY ended".into(), true)
         }
+        ConnectionState::Live if app.is_seeking() => ("LOADING".into(), true),
         ConnectionState::Live => match app.paused_since() {
             Some(since) => {
                 (format!("PAUSED {}", format_millis(app.now.saturating_sub(since))), true)

@@ -38,13 +38,7 @@ pub(crate) fn find_latency_quantile(
     puts: bool,
     q: f64,
 ) -> Option<u64> {
-    let to = cluster.received_at;
-    let from = to.saturating_sub(LATENCY_SPAN.max(2 * app.interval));
-    if puts {
-        cluster.history.put_latency(from, to, q)
-    } else {
-        cluster.history.get_latency(from, to, q)
-    }
+    cluster.recent_latency(LATENCY_SPAN.max(2 * app.interval), puts, q)
 }
 
 pub(crate) fn format_latency_quantile(app: &App, cluster: &Cluster, puts: bool, q: f64) -> String {

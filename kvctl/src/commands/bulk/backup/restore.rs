@@ -18,7 +18,6 @@ use super::catalog::StoredBackup;
 use super::dating::is_future;
 use super::manifest::{Coverage, KeyspaceBackup};
 use super::records::BackupItems;
-use crate::args::parse_past_time;
 use crate::args::{BackupSelector, IntegerOptions, OnConflict, WriteQuorum};
 use crate::command::{Properties, Run, TEXT_OR_JSON};
 use crate::commands::bulk::load::{
@@ -36,6 +35,7 @@ use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::{CommandResult, Envelope, Names, Schema, print_note};
 use crate::time::now_ms;
+use crate::time::parse_past_time;
 use crate::{advice, key};
 use changes::Change;
 use clap::{Args, ValueEnum};

@@ -3,6 +3,7 @@
 
 use super::probe::probe_address;
 use super::{exchange, forming, own_address, witness};
+use crate::node::events::EventCode;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use kvd_core::membership::claim::{ClaimDecision, ClaimEvidence, Occupant, decide_claim};
@@ -125,7 +126,7 @@ pub(crate) async fn check_claim(
     let process = DuplicateNode { node: name, address: claim.address };
     let message = format!("{}: {}", describe_duplicate(&process), rejection.why);
     if node.duplicates.record(peer.uid, process) {
-        node.events.add(Level::Degraded, message);
+        node.events.add(EventCode::PeerRejected, Level::Degraded, message);
     }
     Err(rejection)
 }

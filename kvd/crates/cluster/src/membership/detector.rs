@@ -10,6 +10,7 @@
 //! A sparse cluster uses the member directory instead; see the `directory` module.
 
 use super::directory::DirectoryDetector;
+use crate::node::events::EventCode;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use foca::{Config, Foca, Member, NoCustomBroadcast, PeriodicParams, Runtime, Timer};
@@ -382,8 +383,12 @@ fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, li
     let name = cluster.name_of(peer.uid);
     match state.suspect_as_up() {
         State::Down => {
-            node.events.add(Level::Degraded, format!("{name} down: {}", peer.unavailable_reason()));
+            node.events.add(
+                EventCode::PeerDown,
+                Level::Degraded,
+                format!("{name} down: {}", peer.unavailable_reason()),
+            );
         }
-        _ => node.events.add(Level::Ok, format!("{name} up")),
+        _ => node.events.add(EventCode::PeerUp, Level::Ok, format!("{name} up")),
     }
 }

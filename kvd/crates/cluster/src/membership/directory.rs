@@ -3,6 +3,7 @@
 //! it. The decision logic is in [`kvd_core::membership::directory`].
 
 use super::monitor::list_link_faults;
+use crate::node::events::EventCode;
 use crate::node::peer::Peer;
 use crate::node::wire::{sickness_from_wire, sickness_to_wire};
 use crate::node::{Cluster, Node};
@@ -204,9 +205,13 @@ impl DetectorState {
         }
         if state == State::Down {
             let text = format!("{} down: {}", cluster.name_of(peer.uid), peer.unavailable_reason());
-            node.events.add(Level::Degraded, text);
+            node.events.add(EventCode::PeerDown, Level::Degraded, text);
         } else if was_down {
-            node.events.add(Level::Ok, format!("{} up", cluster.name_of(peer.uid)));
+            node.events.add(
+                EventCode::PeerUp,
+                Level::Ok,
+                format!("{} up", cluster.name_of(peer.uid)),
+            );
         }
     }
 

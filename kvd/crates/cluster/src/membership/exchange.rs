@@ -6,6 +6,7 @@
 //! exchanges.
 
 use super::{documents, layout_rpc, snapshot};
+use crate::node::events::EventCode;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
@@ -17,6 +18,8 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
+use prost::Message;
+use proto::v1::Note;
 use proto::v1::{LayoutAnswer, LayoutCall, Level};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -252,6 +255,24 @@ pub(super) async fn merge_history_locked(
     replace_history(node, cluster, merged).await
 }
 
+/// Describes the newest layout. Every node records the change, because the node that made it may be
+/// down when an operator looks for it.
+fn describe_new_layout(history: &History) -> String {
+    const LINES_MAX: usize = 3;
+    let Note { lines, by, .. } = Note::decode(history.head().note()).unwrap_or_default();
+    let mut text = format!("switched to layout {}", history.head().depth());
+    if !lines.is_empty() {
+        text += &format!(": {}", lines[..lines.len().min(LINES_MAX)].join(", "));
+    }
+    if lines.len() > LINES_MAX {
+        text += &format!(" and {} more", lines.len() - LINES_MAX);
+    }
+    if !by.is_empty() {
+        text += &format!(" (by {by})");
+    }
+    text
+}
+
 /// Replaces the layout history with `next`, and schedules a push of the new history to the peers.
 async fn replace_history(
     node: &Arc<Node>,
@@ -269,11 +290,19 @@ async fn replace_history(
         persist_and_install(node, cluster.id, cluster.secret, next).await?;
     }
     if is_new {
-        node.events.add(Level::Ok, format!("switched to layout {depth}"));
+        node.events.add(
+            EventCode::LayoutChanged,
+            Level::Ok,
+            describe_new_layout(&node.cluster()?.decided),
+        );
     }
     report_renamed_keyspaces(node, cluster, &*node.cluster()?);
     if !was_settled && is_settled {
-        node.events.add(Level::Ok, format!("layout {depth} is settled: rebalancing is complete"));
+        node.events.add(
+            EventCode::LayoutSettled,
+            Level::Ok,
+            format!("layout {depth} is settled: rebalancing is complete"),
+        );
     }
     node.layouts.exchange_needed.notify_one();
     Ok(())
@@ -290,7 +319,7 @@ fn report_renamed_keyspaces(node: &Node, before: &Cluster, after: &Cluster) {
                 "provisional keyspace {} was renamed to {}, because another keyspace has its name",
                 old.name, new.name
             );
-            node.events.add(Level::Degraded, text);
+            node.events.add(EventCode::KeyspaceRenamed, Level::Degraded, text);
         }
     }
 }

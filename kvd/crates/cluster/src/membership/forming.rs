@@ -4,6 +4,7 @@
 use super::documents::{self, DecodedHistory};
 use super::exchange::{merge_history_locked, persist_and_install};
 use super::{levels, split};
+use crate::node::events::EventCode;
 use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
 use crate::node::wire::keyspace_from_wire;
@@ -101,7 +102,11 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     node.layouts.set_authored(history.head());
     persist_and_install(node, id, secret, history).await.map_err(mark_creation_unknown)?;
     let cluster = node.cluster()?;
-    node.events.add(Level::Ok, format!("created cluster {}, id {id}", request.name));
+    node.events.add(
+        EventCode::Membership,
+        Level::Ok,
+        format!("created cluster {}, id {id}", request.name),
+    );
     drop(changing);
     // Each link will find that its peer is blank and invite it.
     wait_for_links(&cluster).await
@@ -410,7 +415,7 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
         let expected = Uid::from_slice(&request.expected_uid).filter(|_| node.cluster().is_err());
         if let Some(error) = expected.and_then(|uid| node.predecessor.record(&history, uid)) {
             let message = format!("{}: {}; try {}", error.what, error.why, error.advice);
-            node.events.add(Level::Critical, message);
+            node.events.add(EventCode::Membership, Level::Critical, message);
         }
         return Err(errors::sender_not_a_member(
             "node ID mismatch: the join request is for another node",
@@ -434,6 +439,10 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     }
     levels::initialize_active_level(node, feature::Level(request.active_level)).await?;
     persist_and_install(node, id, secret, history).await?;
-    node.events.add(Level::Ok, format!("joined cluster {}, id {id}", request.cluster_name));
+    node.events.add(
+        EventCode::Membership,
+        Level::Ok,
+        format!("joined cluster {}, id {id}", request.cluster_name),
+    );
     Ok(())
 }

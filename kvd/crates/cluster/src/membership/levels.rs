@@ -7,6 +7,7 @@
 //! differs from its own. Announcements therefore also reach members that have no direct link to the
 //! announcing node.
 
+use crate::node::events::EventCode;
 use crate::node::features::{outdated_cluster_error, require_compatible_level};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node, presence};
@@ -237,7 +238,11 @@ pub(super) async fn initialize_active_level(node: &Arc<Node>, level: Level) -> R
 
 async fn activate_level(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
     if persist_active_level(node, move |active| active.max(level)).await? {
-        node.events.add(v1::Level::Ok, format!("activated protocol level {level}"));
+        node.events.add(
+            EventCode::ProtocolLevel,
+            v1::Level::Ok,
+            format!("activated protocol level {level}"),
+        );
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Measures this node's disk, process and links, and publishes its health. The decision logic is in
 //! [`kvd_core::membership::sickness`] and [`kvd_core::membership::starvation`].
 
+use crate::node::events::EventCode;
 use crate::node::wire::sickness_to_wire;
 use crate::node::{Cluster, Node};
 use kvd_core::health::fitness::LINK_FAULTS_MAX;
@@ -113,10 +114,16 @@ fn diagnose(node: &Node, monitor: &mut NodeMonitor, own: NodeSample) {
     if health.sickness != before.sickness {
         node.admission.changed.notify_one(); // a hung disk affects readiness
         match proto::health::describe(sickness_to_wire(health.sickness)) {
-            Some(cause) => {
-                node.events.add(Level::Degraded, format!("{} has a {cause}", node.name()))
-            }
-            None => node.events.add(Level::Ok, format!("{} is healthy again", node.name())),
+            Some(cause) => node.events.add(
+                EventCode::Sickness,
+                Level::Degraded,
+                format!("{} has a {cause}", node.name()),
+            ),
+            None => node.events.add(
+                EventCode::Sickness,
+                Level::Ok,
+                format!("{} is healthy again", node.name()),
+            ),
         }
     }
 }

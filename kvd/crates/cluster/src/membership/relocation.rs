@@ -7,6 +7,7 @@ use super::commit::{self, CommitOptions};
 use super::own_address::{AddressHistory, find_recorded_address};
 use super::probe::probe_address;
 use super::{discovery, exchange};
+use crate::node::events::EventCode;
 use crate::node::{Cluster, Node};
 use kvd_core::membership::claim::Occupant;
 use kvd_core::placement::history::History;
@@ -72,7 +73,11 @@ async fn announce(node: &Arc<Node>, from: &str) -> Result<(), Failure> {
     }
     let moved = |history: &History| history.clone().with_address(node.uid, to.clone());
     exchange::update_history(node, |history| Ok(Some(moved(history)))).await?;
-    node.events.add(Level::Ok, format!("{name} moved from {from} to {to}"));
+    node.events.add(
+        EventCode::AddressChanged,
+        Level::Ok,
+        format!("{name} moved from {from} to {to}"),
+    );
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 //! I/O for [`History::leave_branch`].
 
 use super::exchange::persist_and_install;
+use crate::node::events::EventCode;
 use crate::node::{Cluster, Node, SplitPeer};
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -74,7 +75,7 @@ pub(super) async fn rejoin_or_report(
         "rejoined the cluster after a forced recovery; check whether these earlier changes need to be reapplied: {}",
         Vec::from_iter(lines).join("; ")
     );
-    node.events.add(Level::Degraded, message);
+    node.events.add(EventCode::Membership, Level::Degraded, message);
     Ok(())
 }
 

@@ -5,6 +5,7 @@
 //! `kvd_core::membership::start`.
 
 use super::position;
+use crate::node::events::EventCode;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node, data_loss};
 use crate::store_errors::store_error_to_failure;
@@ -145,7 +146,7 @@ pub async fn check_peer_start(
                  but start {count} was already seen",
                 reported.count
             );
-            node.events.add(Level::Degraded, message);
+            node.events.add(EventCode::DataLoss, Level::Degraded, message);
         }
         StartCheck::LostWrites => {
             let name = cluster.name_of(peer.uid);
@@ -154,7 +155,7 @@ pub async fn check_peer_start(
                  WAL than the node had previously reported",
                 reported.count
             );
-            node.events.add(Level::Degraded, message);
+            node.events.add(EventCode::DataLoss, Level::Degraded, message);
         }
     }
     Ok(verdict)

@@ -6,6 +6,7 @@
 //! makes the node's time wrong instead of the system clock, so requests wait for that check.
 
 use super::Node;
+use crate::node::events::EventCode;
 use kvd_core::id::Uid;
 use kvd_core::membership::clock_vote::{self, ClockDecision, Clocks, ROUND_TRIP_MS_MAX};
 use kvd_core::paxos::Lease;
@@ -191,9 +192,13 @@ fn check(node: &Node) -> Option<Instant> {
     if before.offset_ms == 0 && decision.offset_ms != 0 {
         let offset = describe_clock_offset(decision.offset_ms);
         let text = format!("the system clock is {offset}; check this host's time synchronization");
-        node.events.add(Level::Degraded, text);
+        node.events.add(EventCode::Clock, Level::Degraded, text);
     } else if before.offset_ms != 0 && decision.offset_ms == 0 {
-        node.events.add(Level::Ok, "the system clock no longer differs from those of peers".into());
+        node.events.add(
+            EventCode::Clock,
+            Level::Ok,
+            "the system clock no longer differs from those of peers".into(),
+        );
     }
     None
 }

@@ -2,6 +2,7 @@
 //! read eligibility.
 
 use super::Node;
+use crate::node::events::EventCode;
 use arc_swap::ArcSwap;
 use kvd_core::membership::data_loss::{
     DataLoss, Effect, Event, Evidence, Membership, Notice, Report, Startup, Write,
@@ -168,7 +169,7 @@ fn add_event(node: &Node, notice: &Notice, reason: &str) {
         ),
         _ => return,
     };
-    node.events.add(Level::Critical, message);
+    node.events.add(EventCode::DataLoss, Level::Critical, message);
 }
 
 /// Formats a failed write together with its cause.

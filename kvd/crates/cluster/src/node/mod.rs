@@ -50,7 +50,7 @@ pub use read_eligibility::{ReadEligibility, recovered_to_wire};
 pub use security::Security;
 pub use status::StatusReporter;
 
-use crate::node::events::EventLog;
+use crate::node::events::{EventCode, EventLog};
 use clock_monitor::ClockMonitor;
 use data_loss::DataLossDriver;
 use duplicates::Duplicates;
@@ -61,6 +61,7 @@ use invitations::InvitationLimiter;
 use kvd_core::id::Uid;
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::feature::{Feature, Level};
+use kvd_net::access::audit::Caller;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::admission::AdmissionControl;
 use kvd_net::listener::trace;
@@ -72,7 +73,7 @@ use leases::Leases;
 use liveness::LivenessTable;
 use peer::links::LinkPool;
 use predecessor::Predecessor;
-use proto::v1::Stamp;
+use proto::v1::{Event, Stamp};
 use rejoin::Rejoin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -322,6 +323,25 @@ impl Node {
             conditions: self.status.own_conditions().gossiped,
             has_link_faults: false, // set by the member directory, which alone reports it
         }
+    }
+
+    /// Records an administrative action in the audit log and as an event. The call blocks on disk I/O.
+    pub fn audit(
+        &self,
+        caller: Caller<'_>,
+        action: &str,
+        target: &str,
+        outcome: Result<(), &tonic::Status>,
+    ) {
+        let description = self.security.audit.record(caller, action, target, outcome);
+        let caller = caller.name_or_address();
+        let text = if caller.is_empty() {
+            description
+        } else {
+            format!("{caller} requested {description}")
+        };
+        let (code, level) = (EventCode::Audit.name().into(), proto::v1::Level::Ok.into());
+        self.events.add_event(Event { code, level, text, caller, ..Event::default() });
     }
 
     /// Runs `work`, whose cost grows with the number of members. In a sparse cluster, the other tasks

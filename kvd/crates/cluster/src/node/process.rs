@@ -17,6 +17,8 @@ pub struct Process {
     pub id: u64,
     /// The time at which the process started, in Unix milliseconds.
     pub started_at_ms: u64,
+    /// Whether the previous process did not shut down cleanly.
+    pub follows_crash: bool,
     started: Instant,
     crashes: CrashHistory,
     timeout_multiplier: AtomicU32,
@@ -24,11 +26,14 @@ pub struct Process {
 
 impl Process {
     pub(super) fn start(directory: &DataDirectory, store: &Store) -> Self {
+        let follows_crash =
+            directory.start().count > 1 && directory.resumable_incarnation().is_none();
         Self {
+            follows_crash,
             id: clock::random_u64(),
             started_at_ms: clock::now_ms(),
             started: clock::now(),
-            crashes: update_crash_history(directory, store),
+            crashes: update_crash_history(store, follows_crash),
             timeout_multiplier: AtomicU32::new(1),
         }
     }
@@ -62,9 +67,8 @@ impl Process {
 
 /// Adds this start to the persisted crash history if it follows a crash. A clean shutdown clears the
 /// history.
-fn update_crash_history(directory: &DataDirectory, store: &Store) -> CrashHistory {
+fn update_crash_history(store: &Store, has_crashed: bool) -> CrashHistory {
     let saved = store.node_metadata(CRASHES_KEY).ok().flatten().unwrap_or_default();
-    let has_crashed = directory.start().count > 1 && directory.resumable_incarnation().is_none();
     let history = if has_crashed {
         CrashHistory::decode(&saved).with_crash(clock::now_ms())
     } else {

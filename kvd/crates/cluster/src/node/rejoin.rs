@@ -3,6 +3,7 @@
 
 use super::peer::Peer;
 use super::{Cluster, Node};
+use crate::node::events::EventCode;
 use arc_swap::ArcSwapOption;
 use kvd_core::id::Uid;
 use kvd_core::membership::rejoin::{LocalState, PeerContact, Progress, evaluate};
@@ -89,7 +90,11 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
             }
         };
         if started.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
-            node.events.add(Level::Degraded, format!("{}: {}", obstacle.what, obstacle.why));
+            node.events.add(
+                EventCode::Rejoin,
+                Level::Degraded,
+                format!("{}: {}", obstacle.what, obstacle.why),
+            );
         }
         node.rejoin.obstacle.store(Some(Arc::new(obstacle)));
     };
@@ -97,7 +102,7 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
     node.admission.changed.notify_one();
     match level {
         Level::Ok if !has_warned => tracing::info!("{message}"),
-        _ => node.events.add(level, message.to_owned()),
+        _ => node.events.add(EventCode::Rejoin, level, message.to_owned()),
     }
 }
 

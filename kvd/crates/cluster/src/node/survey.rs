@@ -25,17 +25,23 @@ pub async fn call_members<T>(
     decode: impl Fn(answer::Body) -> Option<T>,
 ) -> Result<Vec<(String, Result<T, String>)>, Failure> {
     let cluster = node.cluster()?;
-    let is_participant = |member: &Member| {
-        let is_known = cluster.peers.contains_key(&member.uid) || member.uid == node.uid;
-        let leaves = cluster.layout.member(member.uid).is_none();
-        is_known && !(leaves && cluster.history.has_acknowledged_head(member.uid))
-    };
-    let mut members = cluster.history.members();
-    members.retain(|member| is_participant(member) && (name.is_empty() || member.name == name));
+    let mut members = list_participants(node, &cluster);
+    members.retain(|member| name.is_empty() || member.name == name);
     if members.is_empty() {
         return Err(errors::node_not_found(name));
     }
     Ok(call_each(&cluster, members.iter(), body, local, decode).await)
+}
+
+/// Returns the members that an admin call can reach, including leaving members that still hold data.
+pub fn list_participants(node: &Node, cluster: &Cluster) -> Vec<Member> {
+    let mut members = cluster.history.members();
+    members.retain(|member| {
+        let is_known = cluster.peers.contains_key(&member.uid) || member.uid == node.uid;
+        let leaves = cluster.layout.member(member.uid).is_none();
+        is_known && !(leaves && cluster.history.has_acknowledged_head(member.uid))
+    });
+    members
 }
 
 /// Sends a call to every member of the active layouts, including those that are joining or leaving.

@@ -1,6 +1,7 @@
 //! Admin commands that report the status of the TLS certificates, and reload the certificates and
 //! the access control file.
 
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Node, survey};
 use kvd_conditions::TrustDifferences;
 use kvd_net::access::Access;
@@ -99,8 +100,11 @@ pub fn handle_local_certs_call(node: &Node, params: CertsCall) -> CertsView {
 pub fn reload(node: &Node) -> Result<(), String> {
     let outcome = try_reload(node);
     match &outcome {
-        Ok(description) => node.events.add(Level::Ok, format!("reloaded {description}")),
+        Ok(description) => {
+            node.events.add(EventCode::Certificates, Level::Ok, format!("reloaded {description}"))
+        }
         Err(reason) => node.events.add(
+            EventCode::Certificates,
             Level::Degraded,
             format!("reload failed; keeping the current certificates and access rules: {reason}"),
         ),
@@ -156,14 +160,18 @@ pub async fn reload_renewed(node: Arc<Node>) {
         let Ok(Some((files, outcome))) = attempt.await else { continue };
         match outcome {
             Ok(facts) => {
-                node.security.audit.record(Caller::default(), "reload renewed certs", "", Ok(()));
-                node.events.add(Level::Ok, format!("reloaded {}", describe_certificate(&facts)));
+                node.audit(Caller::default(), "reload renewed certs", "", Ok(()));
+                node.events.add(
+                    EventCode::Certificates,
+                    Level::Ok,
+                    format!("reloaded {}", describe_certificate(&facts)),
+                );
             }
             // The two files may be replaced one after the other, so one failure is not reported.
             Err(error) if failed.replace(files) == Some(files) && reported != Some(files) => {
                 reported = Some(files);
                 let text = format!("reload failed; keeping the current certificates: {error}");
-                node.events.add(Level::Degraded, text);
+                node.events.add(EventCode::Certificates, Level::Degraded, text);
             }
             Err(_) => {}
         }
@@ -211,7 +219,7 @@ pub async fn watch_expiry(node: Arc<Node>) {
                 if left == 0 { "has expired".into() } else { format!("expires in {}", span(left)) };
             let description =
                 format!("{subject} {expiry}; replace it, then run: kvctl certs reload");
-            node.events.add(Level::Degraded, description);
+            node.events.add(EventCode::Certificates, Level::Degraded, description);
         }
         // Check again early if the certificate is reloaded.
         let _ = tokio::time::timeout(WARN_EVERY, reloads.changed()).await;

@@ -1,6 +1,7 @@
 //! Admin commands that start a compaction and report its progress. The compaction itself is
 //! implemented by the storage engine.
 
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;
 use kvd_runtime::task::boxed;
@@ -17,7 +18,7 @@ pub async fn report_completions(node: Arc<Node>) {
         let now = compaction.borrow_and_update().clone();
         if was_running && !now.running {
             let (level, message) = build_completion_event(&now);
-            node.events.add(level, message);
+            node.events.add(EventCode::Compaction, level, message);
         }
         was_running = now.running;
     }

@@ -5,6 +5,7 @@
 //! continues to serve gets and deletes. It resumes automatically when space is freed.
 
 use kvd_cluster::node::Node;
+use kvd_cluster::node::events::EventCode;
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::disk::DiskSpace;
@@ -59,7 +60,11 @@ pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
             };
             let reserve = if reserve { "" } else { ", reserved space in use" };
             let used = compute_used_percent(space);
-            node.events.add(level, format!("disk {description} ({used}% used{reserve})"));
+            node.events.add(
+                EventCode::DiskUsage,
+                level,
+                format!("disk {description} ({used}% used{reserve})"),
+            );
         }
         before = now;
         node.status.update_backlog(|backlog| {

@@ -1,6 +1,7 @@
 //! The admin commands that drain and undrain a node. A drained node rejects client requests but
 //! continues to act as a replica.
 
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -37,7 +38,7 @@ pub fn handle_local_drain_call(node: &Node, params: DrainCall) -> DrainReply {
             true => "drained: rejecting client requests but still serving as a replica",
             false => "undrained: accepting client requests again",
         };
-        node.events.add(Level::Ok, text.to_owned());
+        node.events.add(EventCode::Drain, Level::Ok, text.to_owned());
     }
     DrainReply { requests: node.admission.in_flight() }
 }

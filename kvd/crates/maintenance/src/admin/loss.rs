@@ -1,5 +1,6 @@
 //! Handles an operator's acknowledgement that keys may be missing after a data loss.
 
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Node, data_loss, survey};
 use kvd_core::membership::data_loss::{Event, Marker, Notice};
 use kvd_core::membership::feature::Feature;
@@ -72,7 +73,11 @@ fn acknowledge(
         return Err(STILL_RECOVERING.into());
     }
     if view.has_loss {
-        node.events.add(Level::Ok, "an operator acknowledged that keys may be missing".into());
+        node.events.add(
+            EventCode::DataLoss,
+            Level::Ok,
+            "an operator acknowledged that keys may be missing".into(),
+        );
         node.admission.changed.notify_one();
     }
     Ok(())

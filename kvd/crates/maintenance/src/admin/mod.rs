@@ -17,7 +17,6 @@
 //! | `disk` | Disk usage monitoring and rejecting puts when the disk is full |
 //! | `compact` | Reclaiming free space in the database |
 //! | `loss` | Acknowledging that keys may be missing |
-//! | `events` | Recent events on each node |
 //! | `hot` | Detection of hot keys and key groups |
 //! | `traffic` | The clients and keys that cause the load |
 //! | `backups` | The time of the last complete backup |
@@ -29,7 +28,6 @@ pub mod certs;
 pub mod compact;
 pub mod disk;
 pub mod drain;
-pub mod events;
 mod facts;
 pub mod hot;
 pub mod loss;

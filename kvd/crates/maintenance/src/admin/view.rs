@@ -3,7 +3,7 @@
 use super::facts;
 use super::members::list_member_views;
 use super::observations::{add_observations, estimate_local_lag};
-use super::page::Selection;
+use super::page::{Selection, select_nodes};
 use super::regions::build_region_views;
 use super::view_detail::Detail;
 use super::zones::build_zone_views;
@@ -33,6 +33,12 @@ const REFERENCE_KEYSPACE: &str = "default";
 /// greater than `events_since`.
 pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
     build_selected_view(node, events_since, &Selection::default())
+}
+
+/// Builds a cluster view without events that lists the default page of nodes.
+pub fn build_first_page(node: &Node, cluster: &Cluster) -> ClusterView {
+    let selection = node.offload(|| select_nodes(node, cluster, &v1::NodePage::default()));
+    build_selected_view(node, u64::MAX, &selection)
 }
 
 /// Builds a cluster view that lists only the selected nodes. Its other parts cover all nodes.

@@ -8,6 +8,7 @@ use super::outages::{Countdown, list_countdowns, observe};
 use super::resolved::ResolvedChanges;
 use futures_util::future::join_all;
 use kvd_cluster::membership::commit::CommitOptions;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::rereplication::{self, Observation};
 use kvd_core::id::Uid;
@@ -151,6 +152,10 @@ async fn propose(
     }
     let id = draft.commit(node, &note, CommitOptions::default()).await?;
     let level = if marks_out { Level::Degraded } else { Level::Ok };
-    node.events.add(level, format!("{}: {}", format_operation_id(id), note.lines.join(", ")));
+    node.events.add(
+        EventCode::Operation,
+        level,
+        format!("{}: {}", format_operation_id(id), note.lines.join(", ")),
+    );
     Ok(())
 }

@@ -6,6 +6,7 @@ use super::replication::build_growth_warnings;
 use super::{staleness, transfers};
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer, planned_sizes};
 use kvd_cluster::membership::exchange;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::id::LayoutId;
@@ -160,7 +161,7 @@ pub async fn handle_ops_request(
             (_, Some(0)) => "rebalancing rate limit removed".to_owned(),
             (_, rate) => format!("rebalancing throttled to {} bytes per second", rate.unwrap_or(0)),
         };
-        node.events.add(Level::Ok, text);
+        node.events.add(EventCode::Operation, Level::Ok, text);
     }
     list_operations(moves, &request.op).await
 }

@@ -11,6 +11,7 @@ use super::resolved::change_to_wire;
 use super::{Planner, intent, ops, provisional, staleness};
 use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
 use kvd_cluster::node::Node;
+use kvd_cluster::node::events::EventCode;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, LayoutError};
 use kvd_net::errors::{self, Failure};
@@ -188,15 +189,21 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         Err(CommitError::Failed(failure)) => return Err(failure),
     };
     let text = format!("{}: {}", ops::format_operation_id(id), intent.lines.join(", "));
-    node.events.add(Level::Ok, text);
+    node.events.add(EventCode::Operation, Level::Ok, text);
     ops::find_operation(&planner.rebalancer, &ops::format_operation_id(id))
         .await?
         .ok_or_else(|| errors::internal_error("the operation was applied but cannot be found"))
 }
 
+/// The maximum length of the name that an operation records as its author.
+pub const BY_BYTES_MAX: usize = 64;
+
 fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if request.op_id.len() > 64 || !request.op_id.bytes().all(allowed) || request.by.len() > 64 {
+    if request.op_id.len() > 64
+        || !request.op_id.bytes().all(allowed)
+        || request.by.len() > BY_BYTES_MAX
+    {
         let reason = "expected at most 64 characters, using only letters, digits, '.', '_' and '-'";
         return Err(errors::invalid_argument("invalid operation ID", reason));
     }
@@ -214,8 +221,9 @@ fn is_address_change(change: &v1::Change) -> bool {
 }
 
 /// Encodes the operation metadata for a keyspace that is created without a plan.
-fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8> {
+fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout, by: String) -> Vec<u8> {
     let note = Note {
+        by,
         at_ms: clock::now_ms(),
         lines: vec![describe_creation(keyspace, layout)],
         undo: vec![change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
@@ -225,15 +233,16 @@ fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8
     note.encode_to_vec()
 }
 
-/// Creates a keyspace and waits until every live peer has received the new layout.
+/// Creates a keyspace and waits until every live peer has received the new layout. `by` is the caller.
 #[boxed]
 pub async fn create_keyspace(
     node: &Arc<Node>,
     requested: proto::v1::Keyspace,
+    by: String,
 ) -> Result<Keyspace, Failure> {
     let keyspace = resolve_definition(node, requested, &node.cluster()?.layout)?;
     provisional::check_none_pending(&*node.cluster()?)?;
-    let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);
+    let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout, by);
     let build_child = |history: &History| {
         let change = [Change::CreateKeyspace(keyspace.clone())];
         let child = history.head().with_changes(&change, note.clone(), None);
@@ -246,6 +255,10 @@ pub async fn create_keyspace(
     };
     commit::commit_layout(node, CommitOptions::default(), &build_child).await?;
     let depth = node.cluster()?.layout.depth();
-    node.events.add(Level::Ok, format!("layout {depth}: keyspace {} created", keyspace.name));
+    node.events.add(
+        EventCode::Operation,
+        Level::Ok,
+        format!("layout {depth}: keyspace {} created", keyspace.name),
+    );
     Ok(keyspace)
 }

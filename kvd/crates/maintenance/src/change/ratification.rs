@@ -6,6 +6,7 @@ use super::ops::format_operation_id;
 use super::provisional::list_affected_keyspaces;
 use super::{Planner, intent, staleness};
 use kvd_cluster::membership::commit::{self, CommitOptions};
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId};
 use kvd_core::placement::history::History;
@@ -105,6 +106,7 @@ async fn resolve(
                 let note = if is_current { Note { lines, undo, ..note } } else { note };
                 draft.commit(node, &note, CommitOptions::default()).await?;
                 node.events.add(
+                    EventCode::Operation,
                     Level::Ok,
                     format!("applied provisional change {}", format_operation_id(change.id)),
                 );
@@ -196,6 +198,6 @@ async fn cancel(node: &Arc<Node>, change: &ProvisionalChange, note: Note) -> Res
         format_operation_id(change.id),
         note.cancel_reason
     );
-    node.events.add(Level::Degraded, text);
+    node.events.add(EventCode::Operation, Level::Degraded, text);
     Ok(())
 }

@@ -7,6 +7,7 @@ use super::{Rebalancer, verify};
 use crate::repair::copy::PAGE_RECORDS;
 use bytes::Bytes;
 use kvd_cluster::membership::exchange;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::replica::corrupt;
 use kvd_core::id::{KeyspaceId, Uid};
@@ -293,7 +294,7 @@ async fn repair_before_drop(node: &Arc<Node>, damaged: &[ScannedRecord]) {
         let text = format!(
             "lost {lost} records: the local copies are corrupt and no other node has a copy"
         );
-        node.events.add(Level::Degraded, text);
+        node.events.add(EventCode::DataLoss, Level::Degraded, text);
     }
 }
 

@@ -1,6 +1,7 @@
 //! The shutdown of a node that has been removed from its cluster.
 
 use kvd_cluster::membership::exchange;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_runtime::clock;
 use proto::v1::Level;
@@ -31,7 +32,7 @@ pub(super) async fn should_shut_down(node: &Arc<Node>, cluster: &Cluster) -> boo
         tokio::time::sleep(LEAVE_PAUSE).await;
     }
     let text = format!("{} was removed from the cluster and is shutting down", node.name());
-    node.events.add(Level::Degraded, text);
+    node.events.add(EventCode::Membership, Level::Degraded, text);
     tracing::warn!(
         "this node was removed from cluster {} and is shutting down; it needs a new, empty data \
          directory to rejoin",

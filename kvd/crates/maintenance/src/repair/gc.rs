@@ -19,6 +19,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt};
 use grace_log::{GraceLog, ScanPosition};
 use kvd_cluster::membership::unknown_layouts;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node, survey};
@@ -39,7 +40,6 @@ use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task::boxed;
 use kvd_storage::{CopyPriority, EncodedCopy, RecordState, Store, StoreError};
-use proto::format::counted;
 use proto::v1::{
     GcCall, GcReply, GcRequest, GcView, Level, ReapAnswer, ReapCall, ReapSay, Tombstone, answer,
     call,
@@ -168,11 +168,7 @@ impl TombstoneCollector {
                 view.stays = stays;
                 view.error = outcome.err().unwrap_or_default();
             }
-            if reaped > 0 {
-                self.node
-                    .events
-                    .add(Level::Ok, format!("collected {}", counted(reaped, "tombstone")));
-            }
+            self.node.events.count(EventCode::TombstonesCollected, Level::Ok, "", reaped);
         }
     }
 

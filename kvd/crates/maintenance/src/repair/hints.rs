@@ -5,6 +5,7 @@ mod discard;
 
 use bytes::Bytes;
 use discard::{Discards, Selection};
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::observed::vary_limit;
 use kvd_cluster::replica::{
@@ -23,7 +24,6 @@ use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
-use proto::format::counted;
 use proto::v1::{
     HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, answer, call,
 };
@@ -233,13 +233,7 @@ impl HintedHandoff {
         } else {
             let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
         }
-        if handed > 0 {
-            let name = cluster.name_of(target);
-            let hints = counted(handed, "hint");
-            let text =
-                format!("delivered {hints} for former replica {name} to the current replicas");
-            node.events.add(Level::Ok, text);
-        }
+        node.events.count(EventCode::HintsRedirected, Level::Ok, &cluster.name_of(target), handed);
     }
 
     /// Hands off all hints before this node leaves the cluster. If a hint's target can store it, it
@@ -407,10 +401,7 @@ fn poll_occasionally(node: &Node, cluster: &Cluster, target: Uid) {
 }
 
 fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
-    if delivered > 0 {
-        let name = cluster.name_of(target);
-        node.events.add(Level::Ok, format!("delivered {} to {name}", counted(delivered, "hint")));
-    }
+    node.events.count(EventCode::HintsDelivered, Level::Ok, &cluster.name_of(target), delivered);
 }
 
 /// Delivers one hint and returns whether the delivery succeeded. A delivered hint is deleted,

@@ -10,6 +10,7 @@ use super::anti_entropy::AntiEntropyRound;
 use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use kvd_cluster::membership::consensus;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, data_loss, survey};
 use kvd_core::id::{LayoutId, Uid};
@@ -359,10 +360,7 @@ impl RepairScheduler {
         });
 
         let name = cluster.name_of(peer.uid);
-        if repaired > 0 {
-            let keys = counted(repaired, "key");
-            node.events.add(Level::Ok, format!("anti-entropy with {name} repaired {keys}"));
-        }
+        node.events.count(EventCode::KeysRepaired, Level::Ok, &name, repaired);
         if rebuilt > 0 {
             tracing::warn!(peer = name, leaves = rebuilt, "rebuilt incorrect Merkle tree leaves");
         }
@@ -486,11 +484,11 @@ fn report_recovery(node: &Arc<Node>, cluster: &Cluster, matched: &BTreeSet<Uid>)
     if node.store.damage().is_unrecovered() {
         let text = "this node counts toward read quorums again, but keys may be missing, because too few \
                     intact replicas were available";
-        return node.events.add(Level::Degraded, text.into());
+        return node.events.add(EventCode::DataLoss, Level::Degraded, text.into());
     }
     let with = cluster.names_of(matched).join(", ");
     let (level, text) = blocking::run_in_place(|| super::lost_keys::describe_recovery(node, &with));
-    node.events.add(level, text);
+    node.events.add(EventCode::DataLoss, level, text);
 }
 
 #[cfg(test)]

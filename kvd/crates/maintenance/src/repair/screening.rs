@@ -6,6 +6,7 @@ use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Cluster, Node, data_loss};
 use kvd_cluster::observed::vary_limit;
 use kvd_cluster::replica::ReplicaTarget;
@@ -123,7 +124,7 @@ impl Screener {
                     pass.quarantined,
                     self.quarantine.path().display()
                 );
-                node.events.add(Level::Degraded, message);
+                node.events.add(EventCode::DataLoss, Level::Degraded, message);
             }
             match outcome {
                 Ok(()) => data_loss::observe(node, &Event::Screened(id)),
@@ -281,7 +282,7 @@ impl Pass<'_> {
                     "cannot check this node's records for deleted values: {reason}; the node \
                      rejects client requests until the check completes"
                 );
-                screener.node.events.add(Level::Critical, message);
+                screener.node.events.add(EventCode::DataLoss, Level::Critical, message);
             }
             self.replicas.clear();
             screener.node.latest_loss.correct_time(&screener.node.store);

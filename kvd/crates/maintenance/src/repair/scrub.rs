@@ -7,6 +7,7 @@
 
 use super::merkle_tree::MerkleTree;
 use bytes::Buf;
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::node::{Node, survey};
 use kvd_cluster::replica::corrupt;
 use kvd_cluster::store_errors::store_error_to_failure;
@@ -209,7 +210,7 @@ impl Scrubber {
             }
         };
         drop(view);
-        self.node.events.add(level, text);
+        self.node.events.add(EventCode::Scrub, level, text);
     }
 
     async fn scrub_all(&self) -> Result<(), String> {

@@ -24,6 +24,9 @@ const BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Maximum length, in characters, of the target and the error message in an audit log entry.
 const TEXT_MAX: usize = 256;
 
+/// The outcome of a successful action.
+const DONE: &str = "done";
+
 /// The identity of the client that requested an administrative action.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caller<'a> {
@@ -33,6 +36,14 @@ pub struct Caller<'a> {
     pub method: Option<AuthMethod>,
     /// The client's socket address.
     pub from: Option<SocketAddr>,
+}
+
+impl Caller<'_> {
+    /// Returns the name of the client's credential or, if it presented none, its IP address.
+    pub fn name_or_address(&self) -> String {
+        let address = || self.from.map(|from| from.ip().to_string());
+        self.name.map(str::to_owned).or_else(address).unwrap_or_default()
+    }
 }
 
 /// A node's audit log.
@@ -55,6 +66,15 @@ struct AuditEntry<'a> {
     why: &'a str,
 }
 
+impl AuditEntry<'_> {
+    fn describe(&self) -> String {
+        let Self { what, on, outcome, why, .. } = self;
+        let target = if on.is_empty() { String::new() } else { format!(": {on}") };
+        let failure = if *outcome == DONE { String::new() } else { format!(" ({outcome}: {why})") };
+        format!("{what}{target}{failure}")
+    }
+}
+
 impl AuditLog {
     /// Creates a handle for the audit log in `data_dir`. The file is opened lazily, on the first
     /// write.
@@ -63,14 +83,15 @@ impl AuditLog {
     }
 
     /// Appends an entry to the audit log. If the write fails, the entry is written to the server
-    /// log instead, so that an unwritable audit log never blocks an administrative change.
+    /// log instead, so that an unwritable audit log never blocks an administrative change. Returns a
+    /// description of the action and its outcome.
     pub fn record(
         &self,
         caller: Caller<'_>,
         action: &str,
         target: &str,
         outcome: Result<(), &Status>,
-    ) {
+    ) -> String {
         let truncate = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
         let detail = outcome.err().and_then(detail);
         let reason = match (&detail, outcome) {
@@ -86,18 +107,19 @@ impl AuditLog {
             what: action,
             on: &truncate(target),
             outcome: match (&detail, outcome) {
-                (_, Ok(())) => "done",
+                (_, Ok(())) => DONE,
                 (Some(detail), Err(_)) => code_name(detail.code()),
                 (None, Err(_)) => "FAILED",
             },
             why: &truncate(reason),
         };
-        let Ok(mut text) = serde_json::to_vec(&line) else { return };
+        let Ok(mut text) = serde_json::to_vec(&line) else { return line.describe() };
         text.push(b'\n');
         if let Err(error) = self.write(&text, outcome.is_ok()) {
             let line = String::from_utf8_lossy(&text);
             tracing::error!(%error, line = line.trim_end(), "failed to write to the audit log");
         }
+        line.describe()
     }
 
     fn write(&self, line: &[u8], sync: bool) -> io::Result<()> {

@@ -2,6 +2,7 @@
 //! holders as tombstone collection, so it runs in the same pass.
 
 use super::{BATCH_MAX, CollectionPass, Participants, QUERY_TIMEOUT, Query, TombstoneCandidate};
+use kvd_cluster::node::events::EventCode;
 use kvd_cluster::replica::write_to_replicas;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
@@ -61,10 +62,7 @@ impl CollectionPass<'_> {
                 retired += u64::from(copy.is_some_and(|copy| copy.retirement_digest().is_none()));
             }
         }
-        if retired > 0 {
-            let keys = if retired == 1 { "key" } else { "keys" };
-            self.node.events.add(Level::Ok, format!("retired old actors of {retired} {keys}"));
-        }
+        self.node.events.count(EventCode::ActorsRetired, Level::Ok, "", retired);
         Ok(())
     }
 
