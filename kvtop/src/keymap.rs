@@ -316,7 +316,7 @@ pub const BINDINGS: [Binding; 43] = [
         action: Action::PreviousMark,
         keys: "{",
         description: "go to the previous incident (━) or operation (◆)",
-        hint: "",
+        hint: "{} incidents",
         codes: &[KeyCode::Char('{')],
     },
     Binding {

@@ -184,9 +184,9 @@ fn describe_missing(reply: &HistoryReply) -> Option<String> {
     let silent = Vec::from_iter(reply.nodes.iter().filter(|node| !node.error.is_empty()));
     match (&silent[..], reply.nodes_omitted) {
         ([], 0) => None,
-        ([node], 0) => Some(format!("history lacks {}", node.node)),
+        ([node], 0) => Some(format!("no history from {}", node.node)),
         (silent, omitted) => {
-            Some(format!("history lacks {} nodes", silent.len() + omitted as usize))
+            Some(format!("no history from {} nodes", silent.len() + omitted as usize))
         }
     }
 }

@@ -45,7 +45,8 @@ impl App {
     /// Resets the zoom if the charts are zoomed in, and otherwise switches to a longer or shorter span.
     pub(super) fn cycle_span(&mut self, step: isize) {
         if self.range.take().is_none() {
-            self.span = (self.span as isize + step).rem_euclid(SPANS.len() as isize) as usize;
+            // One key cycles through all spans.
+            self.span = self.span.saturating_add_signed(step) % SPANS.len();
         }
         self.window_end = None;
         self.scroll_charts_to(self.displayed_sample_time());
@@ -98,7 +99,7 @@ impl App {
 
     pub(super) fn return_to_present(&mut self) {
         (self.frozen, self.range, self.window_end) = (None, None, None);
-        self.recorded.sought = None;
+        (self.recorded.sought, self.notice) = (None, None);
     }
 
     fn step(&self) -> Millis {

@@ -110,6 +110,15 @@ pub(super) struct Details {
 }
 
 impl Cluster {
+    /// Returns the text that stands for data that the state lacks, such as `the layout`.
+    pub fn describe_missing(&self, data: &str) -> String {
+        if self.recorded.is_some() {
+            "? not recorded".into()
+        } else {
+            format!("? waiting for {data}")
+        }
+    }
+
     /// Stores the replica status of all partitions.
     pub fn set_partitions(&mut self, reply: PartitionsReply, now: Millis) {
         // Compute the lags once per response. A large cluster has 100,000 replicas, too many to

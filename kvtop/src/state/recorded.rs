@@ -6,8 +6,7 @@ use super::{Cluster, Gauges, Load, Log, Millis, Node, Severity};
 use kvd_history::incidents::{self, Incidents};
 use kvd_history::samples;
 use proto::v1::{
-    ClusterView, EventsReply, Health, HistoryReply, Incident, NodeHistory, NodeState, NodeView,
-    Sample, Verdict,
+    ClusterView, EventsReply, Health, HistoryReply, Incident, NodeHistory, Sample, Verdict,
 };
 use std::collections::BTreeMap;
 
@@ -91,7 +90,7 @@ impl Marks {
         let local = |at| clock.to_local_time(at);
         let incidents = self.incidents.iter().map(|incident| {
             let lasted = proto::duration::format_seconds(
-                incident.to_ms.saturating_sub(incident.from_ms).div_ceil(1_000),
+                incident.to_ms.saturating_sub(incident.from_ms) / 1_000,
             );
             let (severity, problem) = match Severity::from_proto(incident.level()) {
                 Severity::Ok => (Severity::Warn, "requests failed".into()),
@@ -103,7 +102,7 @@ impl Marks {
                 to: local(incident.to_ms),
                 target: local(incidents::find_worst_moment(incident)),
                 severity: Some(severity),
-                description: format!("incident of {lasted}: {problem}"),
+                description: format!("incident ({lasted}): {problem}"),
             }
         });
         let operations = self.operations.iter().map(|(&at, text)| Mark {
@@ -144,6 +143,7 @@ impl Cluster {
         clock: ClockOffset,
     ) -> Self {
         let snapshot = reply.snapshot.take().unwrap_or_default();
+        let is_known = snapshot.view.is_some();
         let view = snapshot.view.unwrap_or_else(|| live.build_unknown_view());
         let mut cluster =
             Self::new(ClusterView { observed_at_ms: at, ..view }, clock.to_local_time(at));
@@ -154,7 +154,7 @@ impl Cluster {
             cluster.set_layout(layout);
         }
 
-        let mut moment = RecordedMoment { span: 0, point: Point::new(0, 0) };
+        let mut moment = RecordedMoment { is_known, span: 0, point: Point::new(0, 0) };
         for node in &mut cluster.nodes {
             let history = reply.nodes.iter().find(|history| history.node == node.view.name);
             if let Some(sample) = history.and_then(|history| merge_until(history, at)) {
@@ -167,22 +167,17 @@ impl Cluster {
         cluster
     }
 
-    /// Returns a view that has the current nodes, and states nothing about them.
+    /// Returns whether this is a past state of which no node has a snapshot.
+    pub fn is_unrecorded(&self) -> bool {
+        self.recorded.as_ref().is_some_and(|moment| !moment.is_known)
+    }
+
+    /// Returns a view that states nothing about the cluster.
     fn build_unknown_view(&self) -> ClusterView {
-        const SUMMARY: &str = "no node that is reachable now recorded the state at this time";
-        let nodes = self.nodes.iter().map(|Node { view, .. }| NodeView {
-            name: view.name.clone(),
-            uid: view.uid.clone(),
-            address: view.address.clone(),
-            region: view.region.clone(),
-            zone: view.zone.clone(),
-            state: NodeState::Unknown.into(),
-            ..NodeView::default()
-        });
+        const SUMMARY: &str = "no reachable node has a snapshot for this time";
         ClusterView {
             name: self.view.name.clone(),
             id: self.view.id.clone(),
-            nodes: nodes.collect(),
             verdict: Some(Verdict { headline: SUMMARY.into(), ..Verdict::default() }),
             health: Some(Health { summary: SUMMARY.into(), ..Health::default() }),
             ..ClusterView::default()
@@ -193,6 +188,8 @@ impl Cluster {
 /// The load of a past state that was read from the nodes' history.
 #[derive(Clone, Debug)]
 pub struct RecordedMoment {
+    /// Whether a node has a snapshot of the time. Otherwise, the state has no nodes and no keyspaces.
+    pub is_known: bool,
     /// The period that the rates and latencies cover.
     pub span: Millis,
     pub(super) point: Point,

@@ -21,7 +21,7 @@ use ratatui::layout::{Layout, Rect};
 use ratatui::widgets::Widget;
 use screens::{
     dialog, help, keyspaces, lag, log, moves, node, nodes, output, overview, regions, requests,
-    ring, traffic,
+    ring, traffic, unrecorded,
 };
 use theme::Theme;
 use widgets::key_hints::KeyHints;
@@ -80,13 +80,14 @@ fn render_screen(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Clic
     };
 
     let render_body = match app.screen {
+        Screen::Log => log::render,
+        _ if cluster.is_unrecorded() => unrecorded::render,
         Screen::Overview => overview::render,
         Screen::Ring => ring::render,
         Screen::Lag => lag::render,
         Screen::Nodes => nodes::render,
         Screen::Keyspaces => keyspaces::render,
         Screen::Requests => requests::render,
-        Screen::Log => log::render,
         Screen::Regions => regions::render,
         Screen::Zones => regions::render_zones,
         Screen::Traffic => traffic::render,

@@ -101,7 +101,9 @@ fn charts_are_full_at_every_span_up_to_a_week() {
     }
     assert_eq!(spans, [2, 10, 30, 120, 720, 2_880, 10_080]);
 
-    type_keys(&mut app, "Z");
+    type_keys(&mut app, "Zzzzzzzz");
+    assert_eq!(app.chart_span(), 120_000, "zooming in stops at the shortest span");
+    type_keys(&mut app, "zzzzzz");
     respond_with_window(&mut app);
     let frame = render_frame(&app);
     assert!(
@@ -126,7 +128,7 @@ fn keys_jump_between_operations_and_incidents() {
         "PAST 2023-11-13T16:13:23Z",
         "rates over 2s",
         "n2 down",
-        "incident of 20s: NODE_DOWN",
+        "incident (20s): NODE_DOWN",
         "━━━",
     ] {
         assert!(frame.contains(expected), "{expected:?} is not in\n{frame}");
@@ -144,7 +146,10 @@ fn state_that_no_node_recorded_is_unknown() {
     let mut app = start_app();
     type_keys(&mut app, "[");
     respond_with_moment(&mut app, None);
-    let frame = render_frame(&app);
-    assert!(frame.contains("UNKNOWN") && frame.contains("recorded the state"), "{frame}");
-    assert!(!frame.contains("nodes up"), "{frame}");
+    for view in ["1", "2", "3", "4", "5", "6", "7", "t"] {
+        type_keys(&mut app, view);
+        let frame = render_frame(&app);
+        assert!(frame.contains("UNKNOWN") && frame.contains("has a snapshot"), "{frame}");
+        assert!(["n1", " up", "nodes", "%"].iter().all(|claim| !frame.contains(claim)), "{frame}");
+    }
 }

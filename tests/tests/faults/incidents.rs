@@ -165,6 +165,8 @@ fn incident_matches_the_outage_after_every_node_has_restarted() {
         failures.iter().map(|failures| parse_ms(&failures["last_at"])).max().unwrap();
     assert!((last_sent_at..=last_failed_by).contains(&last_failure), "{incident:#}");
 
+    assert!(incident["unrecorded_ms"].as_u64().unwrap() > 0, "{incident:#}");
+
     let texts = list_texts(&incident["timeline"]);
     let mut rest = texts.iter();
     for expected in [
@@ -175,7 +177,7 @@ fn incident_matches_the_outage_after_every_node_has_restarted() {
         "n2 started kvd 0.12.0 after an unclean shutdown",
         "QUORUM_UNAVAILABLE ended",
         "n1 is stopping",
-        "no node recorded the next",
+        "no node was recording",
     ] {
         assert!(
             rest.any(|text| text.contains(expected)),
@@ -184,6 +186,7 @@ fn incident_matches_the_outage_after_every_node_has_restarted() {
     }
     let logged = kvctl(&cluster, "events --code REQUESTS_FAILED --level degraded");
     assert_eq!(list_texts(&logged), ["29 requests failed with QUORUM_UNMET"]);
+    assert!(parse_ms(&logged[0]["at"]) < outage_at, "the first failures are reported at once");
     assert_eq!(
         kvctl(&cluster, &format!("incidents --until {}", format_ms(killed_at - 1))),
         Value::Array(Vec::new())
@@ -211,11 +214,7 @@ fn incident_matches_the_outage_after_every_node_has_restarted() {
     );
     assert_eq!(frame["verdict"]["level"], "CRITICAL");
     let frame = kvtop_at(&cluster, stopped_at + 1);
-    assert_eq!(
-        list_states(&frame),
-        [("n1", "unknown"), ("n2", "unknown"), ("n3", "unknown")].into(),
-        "{frame:#}"
-    );
+    assert!(list_states(&frame).is_empty() && frame["verdict"]["level"] == "UNKNOWN", "{frame:#}");
 }
 
 #[test(quick)]

@@ -29,9 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Show the events that the nodes have recorded
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each node keeps its events for 30 days, and returns the newest 1024 that match. An event that several
-nodes observed at about the same time is shown once, and repeated work is added up. The entries of the
-audit log have the code AUDIT, and are shown only with admin permission.
+Each node keeps its events for 30 days, and returns the newest 1024 that match. An event that several \
+nodes observed at about the same time is shown once, and recurring events are aggregated. The entries \
+of the audit log have the code AUDIT, and are shown only with admin permission.
 
 Examples:
   kvctl events
@@ -45,10 +45,10 @@ pub(crate) struct EventsArgs {
     follow: bool,
     #[command(flatten)]
     period: PeriodArgs,
-    /// Show only events of this severity or a worse one
+    /// Show only events at this level or higher
     #[arg(long, visible_alias = "severity", value_name = "LEVEL")]
     level: Option<Severity>,
-    /// Show only events with these codes, which include those of conditions
+    /// Show only events with these event or condition codes (comma-separated)
     #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = parse_code)]
     code: Vec<&'static str>,
     /// Show only events observed by this node

@@ -18,7 +18,6 @@ use kvd_history::events::{EVENTS_MAX, ObservedEvent};
 use kvd_history::incidents::{self, Incidents, PAUSE_MAX_MS};
 use proto::error::code_name;
 use proto::event::EventCode;
-use proto::format::counted;
 use proto::v1::{
     ClusterView, Event, EventsRequest, FailureCount, GetHistoryRequest, Incident, Level, Period,
 };
@@ -37,13 +36,16 @@ const LEAD_EVENTS_MAX: usize = 20;
 /// The time after an incident that its timeline covers. It includes the reports of delivered hints.
 const TRAIL_MS: u64 = 20_000;
 
+/// The number of nodes above which the timeline counts the observers of an event instead of naming them.
+const NAMED_NODES_MAX: usize = 4;
+
 /// The first protocol level whose nodes record their history.
 const HISTORY_LEVEL: u32 = 13;
 
 /// List the periods in which the cluster was unhealthy or requests failed
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Problems that are at most a minute apart form one incident. Requests that were invalid or not
+Problems that are at most a minute apart form one incident. Requests that were invalid or not \
 permitted are not counted. A period in which no node was recording is an incident of level unknown.
 
 Examples:
@@ -101,20 +103,28 @@ impl Run for ListIncidentsArgs {
     const SCHEMAS: &[Schema] = &[LIST_SCHEMA];
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        reject_keyspace(settings)?;
         let (view, found, coverage) = fetch_incidents(connection).await?;
         let PeriodArgs { since, until } = self.period;
         let overlaps = |incident: &&Incident| {
             incident.to_ms >= since.unwrap_or(0) && incident.from_ms <= until.unwrap_or(u64::MAX)
         };
-        let listed = Vec::from_iter(found.all.iter().filter(overlaps).map(IncidentJson::new));
+        let listed = Vec::from_iter(
+            found
+                .all
+                .iter()
+                .filter(overlaps)
+                .map(|incident| IncidentJson::new(incident, &found.gaps)),
+        );
 
         let mut table = Table::new(&["BEGAN", "LASTED", "LEVEL", "FAILED", "CONDITIONS"]);
         for incident in &listed {
             table.add_row(vec![
                 incident.id.as_str().into(),
-                incident.describe_duration().into(),
+                Cell::from(incident.describe_duration())
+                    .with_tsv_text(&format_duration(incident.duration_ms)),
                 level_cell(incident.level),
-                incident.failed_requests.to_string().into(),
+                incident.describe_failures().into(),
                 if incident.conditions.is_empty() {
                     "-".into()
                 } else {
@@ -141,8 +151,8 @@ impl Run for ListIncidentsArgs {
 /// Show the timeline of an incident
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Shows the failed requests by error code and keyspace, the last events of the preceding 15 minutes, and
-the events until the incident ended. It states what the nodes recorded, and does not guess a cause.
+Shows the failed requests by error code and keyspace, up to 20 events from the preceding 15 minutes, \
+and the events during the incident. It shows only what the nodes recorded, and does not infer a cause.
 
 Examples:
   kvctl incidents show
@@ -158,6 +168,7 @@ impl Run for ShowIncidentArgs {
     const SCHEMAS: &[Schema] = &[SHOW_SCHEMA];
 
     async fn run(self, settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+        reject_keyspace(settings)?;
         let (view, found, mut coverage) = fetch_incidents(connection).await?;
         let timeline = match self.select(&found) {
             Ok(Some(incident)) => {
@@ -201,6 +212,16 @@ impl ShowIncidentArgs {
                 .advice("kvctl incidents")
         })
     }
+}
+
+/// Fails if `--keyspace` is given, because a user would expect it to filter the result.
+fn reject_keyspace(settings: &Settings) -> Result<(), Failure> {
+    if !settings.has_keyspace_flag {
+        return Ok(());
+    }
+    Err(Failure::usage("--keyspace does not apply to incidents")
+        .why("an incident covers all keyspaces")
+        .advice("omit --keyspace"))
 }
 
 /// Fetches all incidents. One that began before a requested period would otherwise be cut off.
@@ -262,7 +283,9 @@ async fn fetch_timeline(
     };
     let (mut events, _) =
         fetch(incident.from_ms.saturating_sub(LEAD_MS), incident.from_ms.saturating_sub(1)).await?;
-    events.retain(|seen| seen.event.total.is_none());
+    let routine = [EventCode::PeerUp, EventCode::LayoutSettled].map(EventCode::name);
+    events
+        .retain(|seen| seen.event.total.is_none() && !routine.contains(&seen.event.code.as_str()));
     events.drain(..events.len().saturating_sub(LEAD_EVENTS_MAX));
 
     let (mut during, is_truncated) =
@@ -285,10 +308,10 @@ async fn fetch_timeline(
     let entry = |seen: ObservedEvent| TimelineEntry {
         time_of_day: format_time_of_day(seen.event.at_ms),
         offset_ms: seen.event.at_ms as i64 - incident.from_ms as i64,
-        event: seen.into(),
+        event: EventJson { level: level_name(seen.event.level()), ..seen.into() },
     };
     Ok(TimelineJson {
-        incident: IncidentJson::new(incident),
+        incident: IncidentJson::new(incident, gaps),
         worst_at: format_rfc3339_seconds(
             incidents::find_worst_moment(incident).next_multiple_of(1_000).min(incident.to_ms),
         ),
@@ -316,12 +339,16 @@ fn list_milestones(incident: &Incident, gaps: &[Period]) -> Vec<Event> {
     if incidents::count_failures(incident) > 1 {
         milestones.extend(last.map(|failures| failed("last", failures.last_ms, failures)));
     }
-    for gap in gaps.iter().filter(|gap| incidents::distance_ms(incident, gap.from_ms) == 0) {
+    for gap in find_gaps(incident, gaps) {
         let text =
-            format!("no node recorded the next {}", format_duration(gap.to_ms - gap.from_ms));
-        milestones.push(milestone(gap.from_ms, EventCode::History, Level::Degraded, text));
+            format!("no node was recording for {}", format_duration(gap.to_ms - gap.from_ms));
+        milestones.push(milestone(gap.from_ms, EventCode::History, Level::Unspecified, text));
     }
     milestones
+}
+
+fn find_gaps<'a>(incident: &'a Incident, gaps: &'a [Period]) -> impl Iterator<Item = &'a Period> {
+    gaps.iter().filter(|gap| incidents::distance_ms(incident, gap.from_ms) == 0)
 }
 
 fn format_duration(ms: u64) -> String {
@@ -337,6 +364,8 @@ struct IncidentJson {
     /// Null if the incident is ongoing.
     ended_at: Option<String>,
     duration_ms: u64,
+    /// The part of the duration in which no node was recording, so that no failures were counted.
+    unrecorded_ms: u64,
     /// The cluster's worst level: `critical`, `degraded`, `unknown` if no node was recording, or `ok` if
     /// requests failed although no condition applied.
     level: &'static str,
@@ -379,7 +408,7 @@ struct TimelineEntry {
 }
 
 impl IncidentJson {
-    fn new(incident: &Incident) -> Self {
+    fn new(incident: &Incident, gaps: &[Period]) -> Self {
         let mut failures = Vec::from_iter(incident.failures.iter().map(|failures| FailuresJson {
             code: code_name(failures.code()),
             keyspace: Some(failures.keyspace.clone()).filter(|name| !name.is_empty()),
@@ -393,6 +422,7 @@ impl IncidentJson {
             began_at: format_rfc3339(incident.from_ms),
             ended_at: (!incident.ongoing).then(|| format_rfc3339(incident.to_ms)),
             duration_ms: incident.to_ms.saturating_sub(incident.from_ms),
+            unrecorded_ms: find_gaps(incident, gaps).map(|gap| gap.to_ms - gap.from_ms).sum(),
             level: level_name(incident.level()),
             conditions: incident.conditions.clone(),
             failed_requests: incidents::count_failures(incident),
@@ -401,17 +431,31 @@ impl IncidentJson {
     }
 
     fn describe_duration(&self) -> String {
-        format_duration(self.duration_ms) + if self.ended_at.is_some() { "" } else { " (ongoing)" }
+        let mut text = format_duration(self.duration_ms);
+        if self.unrecorded_ms > 0 {
+            text += &format!(" ({} not recorded)", format_duration(self.unrecorded_ms));
+        }
+        text + if self.ended_at.is_some() { "" } else { " (ongoing)" }
+    }
+
+    fn describe_failures(&self) -> String {
+        let is_partial = self.unrecorded_ms > 0;
+        match self.failed_requests {
+            0 if is_partial => "unknown".into(),
+            count if is_partial => format!("{count} or more"),
+            count => count.to_string(),
+        }
     }
 }
 
 impl TimelineJson {
     fn render(&self, settings: &Settings, timeline: &Table) -> String {
-        let IncidentJson { id, level, failed_requests, failures, .. } = &self.incident;
+        let IncidentJson { id, level, failures, .. } = &self.incident;
         let (duration, failed) =
-            (self.incident.describe_duration(), counted(*failed_requests, "request"));
-        let mut text =
-            format!("incident {id}: worst level {level}, lasted {duration}, {failed} failed\n");
+            (self.incident.describe_duration(), self.incident.describe_failures());
+        let mut text = format!(
+            "incident {id}: worst level {level}, lasted {duration}, failed requests: {failed}\n"
+        );
         if !failures.is_empty() {
             let mut table = Table::new(&["ERROR", "KEYSPACE", "REQUESTS", "FIRST", "LAST"]);
             for failed in failures {
@@ -433,7 +477,7 @@ impl TimelineJson {
 }
 
 fn build_timeline_table(entries: &[TimelineEntry]) -> Table {
-    let mut table = Table::new(&["AT", "OFFSET", "LEVEL", "EVENT", "SEEN BY"]);
+    let mut table = Table::new(&["AT", "OFFSET", "LEVEL", "SEEN BY", "EVENT"]);
     for TimelineEntry { offset_ms, time_of_day, event } in entries {
         let sign = if *offset_ms < 0 { '-' } else { '+' };
         let offset =
@@ -442,8 +486,12 @@ fn build_timeline_table(entries: &[TimelineEntry]) -> Table {
             Cell::from(time_of_day.as_str()).with_tsv_text(&event.at),
             offset.into(),
             level_cell(event.level),
+            match event.nodes.len() {
+                0 => "-".into(),
+                1..=NAMED_NODES_MAX => event.nodes.join(" ").into(),
+                count => Cell::abbreviated(&event.nodes.join(" "), format!("{count} nodes")),
+            },
             event.text.as_str().into(),
-            event.nodes.join(" ").into(),
         ]);
     }
     table.with_optional_columns(&["SEEN BY"])

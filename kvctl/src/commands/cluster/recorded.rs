@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 /// The options that select a period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
 pub(super) struct PeriodArgs {
-    /// Start of the period: an age such as 12h, or a timestamp such as 2026-11-23T02:00Z
+    /// Start of the period: an age such as 12h, or a timestamp such as 2026-11-23T02:00Z [default: the start of
+    /// the history]
     #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     pub(super) since: Option<u64>,
     /// End of the period, as an age or a timestamp [default: now]
@@ -52,7 +53,7 @@ pub(super) struct EventJson {
     /// The kind of event, or the code of a condition that began or ended. Null for a 0.11.0 node.
     pub(super) code: Option<String>,
     /// The token, certificate or address that sent an administrative request. Set only in audit entries.
-    caller: Option<String>,
+    pub(super) caller: Option<String>,
     pub(super) nodes: Vec<String>,
     pub(super) text: String,
 }
@@ -150,7 +151,7 @@ impl Coverage {
     pub(super) fn check(self) -> Result<Exit, Failure> {
         if self.omitted > 0 {
             warn_incomplete(&format!(
-                "the result lacks {} nodes, because only a sample of a large cluster is queried",
+                "the result excludes {} nodes, because only a sample of a large cluster is queried",
                 self.omitted
             ));
         }
@@ -161,6 +162,6 @@ impl Coverage {
         natural::sort(&mut errors);
         Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be queried")
             .why(errors.join("; "))
-            .state("the result lacks the events and the failed requests that those nodes recorded"))
+            .state("the result excludes the events and failed requests of those nodes"))
     }
 }

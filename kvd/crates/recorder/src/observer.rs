@@ -14,7 +14,7 @@ use kvd_history::{incidents, samples};
 use kvd_maintenance::admin::view;
 use kvd_runtime::clock;
 use proto::error::code_name;
-use proto::v1::{ClusterSnapshot, HintAge, Incident, Level, NodeStats, Period};
+use proto::v1::{ClusterSnapshot, FailureCount, HintAge, Incident, Level, NodeStats, Period};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,6 +41,9 @@ const SNAPSHOT_OBSERVERS_MAX: usize = 16;
 /// The largest difference between the wall clock and the monotonic clock that is not a step of the former.
 const CLOCK_STEP_MS: u64 = 1_000;
 
+/// The time without failed requests after which the next ones are a new problem.
+const QUIET_PERIOD: Duration = Duration::from_millis(incidents::PAUSE_MAX_MS);
+
 pub(crate) struct Observer {
     /// The statistics at the end of the previous sample, and its monotonic and wall-clock times.
     previous: (NodeStats, Instant, u64),
@@ -50,6 +53,7 @@ pub(crate) struct Observer {
     changed_at: Instant,
     evaluated_at: Instant,
     snapshot_at: Instant,
+    failed_at: Option<Instant>,
 }
 
 /// The facts that most conditions and the lag depend on.
@@ -75,6 +79,7 @@ impl Observer {
             changed_at: now,
             evaluated_at: now,
             snapshot_at: now,
+            failed_at: None,
         }
     }
 
@@ -102,6 +107,26 @@ impl Observer {
         samples::add_hint_ages(&mut sample, ages);
 
         let failures = node.stats.recent_failures.take();
+        self.report_failures(node, &failures);
+
+        let until_now = self.conditions.find_incident(period);
+        // A node that is stopping closes its links, and would never report that a condition has ended.
+        if let Some(cluster) = node
+            .cluster()
+            .ok()
+            .filter(|_| !node.stop.is_cancelled() && !node.admission.is_stopping())
+        {
+            self.check_cluster(node, &cluster, &sample.hint_ages, archive);
+        }
+        let from_now = self.conditions.find_incident(Period { from_ms: to_ms, to_ms });
+        let unhealthy: [Option<Incident>; 2] = [until_now, from_now];
+        incidents::complete_sample(&mut sample, failures, unhealthy.into_iter().flatten());
+        archive.add_sample(sample);
+    }
+
+    /// Reports the first failures after a quiet period at once, and later ones as totals.
+    fn report_failures(&mut self, node: &Node, failures: &[FailureCount]) {
+        let mut is_first = false;
         for failed in failures.iter().filter(|failed| incidents::is_cluster_failure(failed.code()))
         {
             node.events.count(
@@ -110,17 +135,12 @@ impl Observer {
                 code_name(failed.code()),
                 failed.count,
             );
+            is_first |=
+                self.failed_at.replace(clock::now()).is_none_or(|at| at.elapsed() > QUIET_PERIOD);
         }
-
-        let until_now = self.conditions.find_incident(period);
-        // A node that is stopping has closed its links, and would report that its peers are down.
-        if let Some(cluster) = node.cluster().ok().filter(|_| !node.stop.is_cancelled()) {
-            self.check_cluster(node, &cluster, &sample.hint_ages, archive);
+        if is_first {
+            node.events.report_all_totals();
         }
-        let from_now = self.conditions.find_incident(Period { from_ms: to_ms, to_ms });
-        let unhealthy: [Option<Incident>; 2] = [until_now, from_now];
-        incidents::complete_sample(&mut sample, failures, unhealthy.into_iter().flatten());
-        archive.add_sample(sample);
     }
 
     fn check_cluster(

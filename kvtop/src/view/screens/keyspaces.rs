@@ -132,7 +132,7 @@ fn build_table<'a>(context: &'a RenderContext<'a>) -> RankedTable<'a, KeyspaceVi
 
 fn render_quorum_options(context: &RenderContext<'_>, name: &str, area: Rect, buf: &mut Buffer) {
     let Some(options) = context.cluster.quorum_options(name, context.local_now) else {
-        return "? waiting for quorum analysis".dim().render(inset(area), buf);
+        return context.cluster.describe_missing("quorum analysis").dim().render(inset(area), buf);
     };
     let mut keyspaces = context.cluster.view.keyspaces.iter().flat_map(|view| &view.keyspace);
     let is_linearizable =

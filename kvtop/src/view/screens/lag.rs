@@ -225,7 +225,10 @@ fn build_anti_entropy_lines(
     }
     let Some(rounds) = cluster.repair_status(app.displayed_time()).map(RepairSummary::from_reply)
     else {
-        rows_of_text.push(("running       ? waiting for status".into(), Severity::Unknown));
+        rows_of_text.push((
+            format!("running       {}", cluster.describe_missing("status")),
+            Severity::Unknown,
+        ));
         return rows_of_text;
     };
     let running: Vec<String> =
@@ -263,7 +266,7 @@ fn render_strip_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) 
         let text = if is_paced {
             "? not polled in a sparse cluster; open a node for its complete lag"
         } else {
-            "? waiting for per-partition lag"
+            &context.cluster.describe_missing("per-partition lag")
         };
         return text.dim().render(inset(pane::render(TITLE, theme, area, buf)), buf);
     };

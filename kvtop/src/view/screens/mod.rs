@@ -18,3 +18,4 @@ pub(super) mod requests;
 pub(super) mod ring;
 mod share_table;
 pub(super) mod traffic;
+pub(super) mod unrecorded;

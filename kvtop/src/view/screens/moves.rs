@@ -209,7 +209,7 @@ fn build_idle_lines(context: &RenderContext<'_>) -> TextLines {
             let headline = format_operations_summary(context.cluster, now, 200).unwrap_or_default();
             vec![
                 (headline, Severity::Ok),
-                ("? waiting for progress details".into(), Severity::Unknown),
+                (context.cluster.describe_missing("progress details"), Severity::Unknown),
             ]
         }
     }
@@ -246,7 +246,11 @@ fn split_side_panes(area: Rect, table_lines: u16) -> [Rect; 3] {
 
 fn render_finished_ops(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
     let Some(operations) = context.cluster.operations(context.local_now) else {
-        return "? waiting for operation history".dim().render(inset(area), buf);
+        return context
+            .cluster
+            .describe_missing("operation history")
+            .dim()
+            .render(inset(area), buf);
     };
     let finished = operations.finished();
     if finished.is_empty() {

@@ -120,7 +120,7 @@ fn render_full(node: &Node, context: &RenderContext<'_>, area: Rect, buf: &mut B
     );
     render_text_pane(&format_load_title(node, context.now), load, load_pane, buf);
     let replicas = pane::render(&format_replicas_title(node, context), theme, replicas, buf);
-    render_replica_counts(&counts, theme, replicas, buf);
+    render_replica_counts(&counts, context, replicas, buf);
     render_text_pane("Lag", build_lag_lines(node, context, pane::inner(lag).width), lag, buf);
     render_text_pane("Storage", storage, storage_pane, buf);
     Trends::for_node(context, node).render(charts, buf);
@@ -189,7 +189,10 @@ fn build_conditions_line(node: &Node, max_width: u16) -> TextLines {
 fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) -> TextLines {
     let max_width = usize::from(max_width).saturating_sub(2);
     let Some(safety) = at.cluster.stop_safety(&node.view.name, at.local_now) else {
-        return vec![("safe to stop?  ? waiting for data".into(), Severity::Unknown)];
+        return vec![(
+            format!("safe to stop?  {}", at.cluster.describe_missing("data")),
+            Severity::Unknown,
+        )];
     };
     if safety.down {
         return Vec::new(); // The health summary already describes the impact.
@@ -357,9 +360,9 @@ fn build_storage_lines(node: &Node) -> TextLines {
     let load = node.load.as_ref().and_then(|load| load.storage);
     let percent = |ratio: Option<f64>| ratio.map_or_else(|| "-".into(), proto::format::percent);
     let activity = format!(
-        "runs {}  merging {}/s  write stalls {}  cache hits {}",
+        "runs {}  merging {}  write stalls {}  cache hits {}",
         storage.runs,
-        load.map_or_else(|| "-".into(), |load| bytes(load.merged_bytes_per_s as u64)),
+        load.map_or_else(|| "-".into(), |load| bytes(load.merged_bytes_per_s as u64) + "/s"),
         percent(load.map(|load| load.stall_ratio)),
         percent(load.and_then(|load| load.cache_hit_ratio)),
     );
@@ -385,10 +388,15 @@ fn count_partitions_by_other_replicas(app: &App, cluster: &Cluster, node: &Node)
     reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()
 }
 
-fn render_replica_counts(counts: &[usize], theme: &Theme, area: Rect, buf: &mut Buffer) {
-    let area = inset(area);
+fn render_replica_counts(
+    counts: &[usize],
+    context: &RenderContext<'_>,
+    area: Rect,
+    buf: &mut Buffer,
+) {
+    let (theme, area) = (context.theme, inset(area));
     if counts.is_empty() {
-        return "? waiting for replica status".dim().render(area, buf);
+        return context.cluster.describe_missing("replica status").dim().render(area, buf);
     }
     let has_caption = usize::from(area.height) > counts.len();
     let [caption, bars] = Layout::vertical([Length(has_caption.into()), Fill(1)]).areas(area);

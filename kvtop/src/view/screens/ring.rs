@@ -98,8 +98,9 @@ fn render_panes(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
     }
 }
 
-fn render_waiting_pane(title: &str, theme: &Theme, area: Rect, buf: &mut Buffer) {
-    "? waiting for the layout".dim().render(inset(pane::render(title, theme, area, buf)), buf);
+fn render_waiting_pane(title: &str, context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let inside = inset(pane::render(title, context.theme, area, buf));
+    context.cluster.describe_missing("the layout").dim().render(inside, buf);
 }
 
 /// The keyspace and the node whose replicas are shown.
@@ -119,7 +120,7 @@ fn render_token_order_pane(
 ) {
     let (app, theme) = (context.app, context.theme);
     let Some(Placement { keyspace, ring, .. }) = placement else {
-        return render_waiting_pane("Token order", theme, area, buf);
+        return render_waiting_pane("Token order", context, area, buf);
     };
     let area =
         inset(pane::render(&format!("Replicas of {keyspace} in token order"), theme, area, buf));
@@ -176,7 +177,7 @@ fn render_partition_pane(
     buf: &mut Buffer,
 ) {
     let Some(Placement { keyspace, ring, node }) = placement else {
-        return render_waiting_pane("Partitions", context.theme, area, buf);
+        return render_waiting_pane("Partitions", context, area, buf);
     };
     let title = format!("Partitions on {}, fewest live replicas first", node.view.name);
     let inside = pane::render(&title, context.theme, area, buf);

@@ -43,7 +43,7 @@ pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) 
     }
     let Some(report) = context.cluster.traffic(context.local_now) else {
         let inside = pane::render("Traffic", theme, area, buf);
-        return "? waiting for the report".dim().render(inset(inside), buf);
+        return context.cluster.describe_missing("the report").dim().render(inset(inside), buf);
     };
     let mut sections = traffic::sections(report);
     sections.truncate(usize::from((area.height - 1) / PANE_HEIGHT_MIN));

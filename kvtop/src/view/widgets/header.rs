@@ -61,6 +61,9 @@ fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
     };
     let (ring, agreed) = format_layout_agreement(cluster);
     segments.push(Segment { text: name.to_owned(), rank: 1, style: theme.bold() });
+    if cluster.is_unrecorded() {
+        return segments;
+    }
     segments.push(Segment { text: nodes, rank: 4, style: plain });
     let style = if agreed > Severity::Unknown { theme.severity_style(agreed) } else { plain };
     segments.push(Segment { text: ring, rank: 3, style });

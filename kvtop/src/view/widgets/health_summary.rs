@@ -210,6 +210,9 @@ fn build_short_summary_candidates(app: &App) -> (Severity, Vec<String>) {
             vec![format!("STALE {}", format_millis(age)), format!("STALE {short}"), short],
         );
     }
+    if cluster.is_unrecorded() {
+        return (Severity::Unknown, vec!["not recorded".into(), UNKNOWN.into()]);
+    }
     let level = cluster.severity();
     let not_up: Vec<&Node> =
         cluster.nodes.iter().filter(|node| node.state() != NodeState::Up).collect();

@@ -58,6 +58,9 @@ fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> String {
     for (index, binding) in BINDINGS.iter().enumerate().filter(|(_, it)| !it.hint.is_empty()) {
         let hint = match binding.action {
             Action::Admin if !matches!(app.permissions, Permissions::Admin { .. }) => continue,
+            Action::PreviousMark if app.marks().iter().all(|mark| mark.severity.is_none()) => {
+                continue;
+            }
             Action::Regions if !app.has_regions() => continue,
             action if is_open(action).is_some_and(|open| open || with_tabs) => continue,
             Action::Enter if app.screen == Screen::Node => "Esc back".to_owned(),
