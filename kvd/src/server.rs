@@ -51,6 +51,7 @@ use kvd_net::listener::{AcceptedConnections, ConnectionSource, Limits, Listener,
 use kvd_net::spans;
 use kvd_net::tls::Tls;
 use kvd_recorder::Recorder;
+use kvd_runtime::permissions::restrict_to_owner;
 use kvd_runtime::threads::ClientThreads;
 use kvd_runtime::{blocking, panics, platform, stderr, systemd, task};
 use kvd_storage::disk::{Disk, RealDisk};
@@ -328,6 +329,10 @@ pub(crate) fn open_store(
     segment_bytes: u64,
 ) -> anyhow::Result<(DataDirectory, Store)> {
     let mut directory = DataDirectory::open(&config.data_dir)?;
+    let history = config.data_dir.join(HISTORY_DIR);
+    if history.is_dir() {
+        restrict_to_owner(&history, |name| name.ends_with(".log"));
+    }
     let (active, supported) = (directory.protocol_level(), config.protocol_level());
     if !active.admits(supported) {
         let data_dir = config.data_dir.clone();

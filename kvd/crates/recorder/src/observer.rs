@@ -2,6 +2,7 @@
 //!
 //! A cluster view costs time in proportion to the members and partitions. The observer therefore builds
 //! one only if its inputs have changed or it is due, and checks the inputs less often in a larger cluster.
+//! The other tasks of its thread move elsewhere in the meantime, so that peer calls are not delayed.
 
 use crate::archive::Archive;
 use kvd_cluster::node::events::EventCode;
@@ -12,7 +13,7 @@ use kvd_core::membership::liveness::State;
 use kvd_history::conditions::ConditionTracker;
 use kvd_history::{incidents, samples};
 use kvd_maintenance::admin::view;
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use proto::error::code_name;
 use proto::v1::{ClusterSnapshot, FailureCount, HintAge, Incident, Level, NodeStats, Period};
 use std::time::Duration;
@@ -26,10 +27,10 @@ const CHECK_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// The maximum time between evaluations of the conditions, some of which depend only on time.
-const EVALUATION_INTERVAL: Duration = Duration::from_secs(10);
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The limits of the time between snapshots, which doubles while nothing changes.
-const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_secs(3);
+const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_secs(4);
 const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum number of partition replicas in a layout that snapshots include.
@@ -165,7 +166,8 @@ impl Observer {
         let is_changing = now - self.changed_at <= SETTLING_TIME || self.conditions.is_uncertain();
         if is_changing || now - self.evaluated_at >= EVALUATION_INTERVAL {
             self.evaluated_at = now;
-            let health = node.offload(|| view::build_local_view(node)).health.unwrap_or_default();
+            let health =
+                blocking::run_in_place(|| view::build_local_view(node)).health.unwrap_or_default();
             for event in self.conditions.observe(health.conditions, clock::now_ms()) {
                 node.events.add_event(event);
                 self.changed_at = now;
@@ -178,7 +180,9 @@ impl Observer {
                 >= unchanged_for.clamp(SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX)
         {
             self.snapshot_at = now;
-            node.offload(|| archive.add_snapshot(self.previous.2, &take_snapshot(node, cluster)));
+            blocking::run_in_place(|| {
+                archive.add_snapshot(self.previous.2, &take_snapshot(node, cluster))
+            });
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::view::number::{
     UNKNOWN, bytes, clock, count, format_millis, format_usage, latency, rate,
 };
 use crate::view::text::{truncate_to_width, width, wrap};
-use crate::view::theme::{Hue, Theme, severity_symbol};
+use crate::view::theme::{Hue, severity_symbol};
 use crate::view::widgets::cells::{
     count_hints, format_last_verified_cell, format_node_lag_cell, format_state_cell,
 };
