@@ -197,10 +197,12 @@ impl Scenario {
             found.compare(chart, &current, truth.rate(window, |request| request.is_put == is_put));
             let top = screen.pane(chart).concat();
             let top = top.split_whitespace().next().unwrap_or_default();
+            // The chart includes the puts that loaded the keys, which may all fall into one second.
+            let highest = if is_put { 2 * truth.keys.len() * KEYSPACES.len() } else { 100 };
             found.compare(
                 "the top of the scale",
                 top,
-                Expected::Between(parse_figure(&current).unwrap_or(0.0), 100.0),
+                Expected::Between(parse_figure(&current).unwrap_or(0.0), highest as f64),
             );
         }
         if let Some((keys, _)) = truth.missed {
@@ -423,7 +425,12 @@ impl Scenario {
         self.restart(4);
         (self.truth.down, self.truth.missed) = (None, None);
         run_ok(self.cluster.kvctl(&["check", "--require", "healthy,lag<1s", "--wait"]));
-        run_ok(self.cluster.kvctl(&["repair", "start"]));
+        // A round fails if the two restarted nodes have not connected to each other yet.
+        eventually("every pair of nodes to be compared", || {
+            run(self.cluster.kvctl(&["repair", "start"]));
+            let check = ["check", "--require", "checked<1h", "--wait", "--timeout", "10s"];
+            run(self.cluster.kvctl(&check)).status.success().then_some(())
+        });
         self.check_view("nodes", |screen, window, found| {
             self.check_node_table(screen, "Nodes,", window, found)
         });
