@@ -2,7 +2,8 @@
 //!
 //! It differs from Rust's built-in runner in four ways:
 //!
-//! - Without a name filter, it runs only the quick tier, unless `KVD_TIER` is `full`.
+//! - Without a name filter, it runs only the quick tier, unless `KVD_TIER` is `full`. Slow tests run only
+//!   if a filter selects them.
 //! - A test whose [`Requirement`]s are not met is reported as ignored, with the reason.
 //! - The runner increases test concurrency while the machine has idle CPU time, because most tests
 //!   spend their time waiting for timers.
@@ -43,6 +44,7 @@ pub struct Test {
     needs: &'static [Requirement],
     is_long: bool,
     is_quick: bool,
+    is_slow: bool,
     ignore: Option<&'static str>,
     should_panic: Option<&'static str>,
 }
@@ -58,6 +60,7 @@ impl Test {
             needs: &[],
             is_long: false,
             is_quick: false,
+            is_slow: false,
             ignore: None,
             should_panic: None,
         }
@@ -72,6 +75,11 @@ impl Test {
     /// time.
     pub const fn long(self) -> Self {
         Self { is_long: true, ..self }
+    }
+
+    /// Moves the test from the full tier to the release tier, because it needs too much CPU time for CI.
+    pub const fn slow(self) -> Self {
+        Self { is_slow: true, ..self.long() }
     }
 
     /// Adds the test to the quick tier. It must have no requirements, and must pass with unoptimized
@@ -94,12 +102,20 @@ impl Test {
         self.path.split_once("::").map_or(self.path, |(_, name)| name)
     }
 
-    fn to_trial(&'static self, arguments: &Arguments, scheduler: Arc<Scheduler>) -> Trial {
+    fn to_trial(
+        &'static self,
+        arguments: &Arguments,
+        has_filter: bool,
+        scheduler: Arc<Scheduler>,
+    ) -> Trial {
         // The library prints a reason only for tests that it considers ignored at run time.
         let uses_flag = arguments.ignored || arguments.include_ignored || arguments.list;
         let captures = !arguments.nocapture && !arguments.show_output;
+        let ignore = self
+            .ignore
+            .or((self.is_slow && !has_filter).then_some("slow; .ci/release slow runs this test"));
         let trial = Trial::ignorable_test(self.name(), move || {
-            let reason = match self.ignore.filter(|_| !uses_flag) {
+            let reason = match ignore.filter(|_| !uses_flag) {
                 Some(reason) => Some(reason.to_owned()),
                 None => requirements::find_skip_reason(self.needs)?,
             };
@@ -117,9 +133,12 @@ impl Test {
         let mut file = tempfile::tempfile()?;
         let mut child = Command::new(std::env::current_exe()?);
         child.args([IN_PROCESS_FLAG, self.name()]).stdin(Stdio::null());
+        // The nodes inherit these variables.
         if self.is_quick && Tier::current() == Tier::Quick {
-            // The nodes inherit this variable, which reduces their disk usage.
-            child.env("KVD_DEVELOPER_MODE", "true");
+            child.env("KVD_DEVELOPER_MODE", "true"); // reduces their disk usage
+        } else if self.can_omit_preallocation() {
+            // Preallocation writes about 50 MiB for each node, which takes longer than most tests.
+            child.env("KVD_DEVELOPER_MODE", "true").env("KVD_WRITE_BUFFER_MIB", "32");
         }
         if captures {
             child.stdout(file.try_clone()?).stderr(file.try_clone()?);
@@ -132,6 +151,14 @@ impl Test {
         file.rewind()?;
         file.read_to_end(&mut output)?;
         Err(format!("{}\n{status}", String::from_utf8_lossy(&output)).into())
+    }
+
+    /// Returns whether the test concerns neither disk faults nor the defaults that the manual shows.
+    fn can_omit_preallocation(&self) -> bool {
+        let is_about_requests =
+            ["api::", "cluster::"].iter().any(|folder| self.name().starts_with(folder));
+        let needs_disk = self.needs.iter().any(|need| need.name == requirements::TMPFS.name);
+        is_about_requests && !needs_disk && crate::select_size(true, false)
     }
 
     fn run_in_process(&self) {
@@ -209,7 +236,9 @@ pub fn main() -> ExitCode {
     arguments.skip = excluded.map(|test| test.name().to_owned()).collect();
     arguments.exact = true;
 
-    let trials = tests.iter().map(|test| test.to_trial(&arguments, Arc::clone(&scheduler)));
+    let trials = tests
+        .iter()
+        .map(|test| test.to_trial(&arguments, !filters.is_empty(), Arc::clone(&scheduler)));
     let conclusion = libtest_mimic::run(&arguments, trials.collect());
     if is_quick_run {
         eprintln!("Only the quick tier was run. To run the full tier, use .ci/run");

@@ -21,11 +21,11 @@ pub fn find_tier_errors(sources: &[(String, String)], release_script: &str) -> V
     let mut errors = Vec::new();
     for test in &tests {
         let name = test.name();
-        if test.is_quick && (test.ignore.is_some() || !test.needs.is_empty()) {
+        if test.is_quick && (test.ignore.is_some() || test.is_slow || !test.needs.is_empty()) {
             errors.push(format!("{name} is in the quick tier, but can be skipped"));
         }
         let is_tool = TOOLS.iter().any(|tool| name.ends_with(&format!("::{tool}")));
-        let runs_in_ci = test.ignore.is_none() && !needs_old_release(test);
+        let runs_in_ci = test.ignore.is_none() && !test.is_slow && !needs_old_release(test);
         if !is_tool && !runs_in_ci && !script.lines().any(|command| is_run_by(test, command)) {
             errors.push(format!("{name} is not run by .ci/run or .ci/release"));
         }

@@ -362,7 +362,7 @@ fn rapid_reconnects_are_throttled_but_served() {
     drop(streams);
 }
 
-#[test(needs(PROCFS))]
+#[test(slow, needs(PROCFS))]
 fn client_requests_stay_within_the_memory_budget() {
     let mut cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
     let client = cluster.client(0);
@@ -426,7 +426,7 @@ fn client_requests_stay_within_the_memory_budget() {
     assert!(grew_kib < 600 * 1024, "{grew_kib} KiB for 200 pages of 8 MiB");
 }
 
-#[test(long, needs(PROCFS))]
+#[test(slow, needs(PROCFS))]
 fn overloaded_cluster_stays_within_its_memory_and_recovers() {
     const GRPC_CLIENTS: usize = 5400;
     const HTTP_CLIENTS: usize = 600;

@@ -666,7 +666,7 @@ fn corrupt_manifest_does_not_prevent_listing_or_restoring_other_backups() {
     assert_stored_values(&cluster, "default", "k", &[("first", 0)]);
 }
 
-#[test]
+#[test(slow)]
 fn load_backup_and_restore_work_for_every_keyspace_kind() {
     const KEYS: usize = 40;
     let (mut cluster, dir) = (Cluster::start(5), tempfile::tempdir().unwrap());

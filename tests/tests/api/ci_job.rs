@@ -4,7 +4,7 @@
 use std::process::{Command, Stdio};
 use tests::process::{Node, binary_path};
 
-#[test(long)]
+#[test(slow)]
 fn non_interactive_job_builds_a_cluster_and_verifies_its_dump() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> =

@@ -159,7 +159,7 @@ fn check_every_command(format: &str, check: fn(&Step, &[u8])) {
     assert!(checked > 50, "only {checked} commands printed {format}");
 }
 
-#[test(long)]
+#[test(slow)]
 fn every_tsv_is_a_rectangular_table_without_formulas() {
     check_every_command("tsv", |step, output| {
         let text = std::str::from_utf8(output).unwrap().strip_suffix('\n').unwrap();
@@ -180,7 +180,7 @@ fn every_tsv_is_a_rectangular_table_without_formulas() {
     });
 }
 
-#[test(long)]
+#[test(slow)]
 fn every_list_of_names_has_only_terminated_names() {
     check_every_command("name0", |step, output| {
         let shown = output.escape_ascii();

@@ -182,7 +182,7 @@ fn anti_entropy_repairs_part_of_a_large_key_group() {
     });
 }
 
-#[test]
+#[test(slow)]
 fn listing_with_small_pages_finds_live_keys_among_expired_ones() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&[&CREATE_KEYSPACE_ARGS[..], &["--ttl", "1s"]].concat()));

@@ -33,7 +33,7 @@ fn wait_for_keys(cluster: &Cluster, name: &str, keys: u64, tolerance: u64) -> Va
     })
 }
 
-#[test(long)]
+#[test(slow)]
 fn usage_counts_live_keys_and_marks_estimates() {
     let mut cluster = Cluster::start(4);
     for keyspace in ["large", "groups --group-by /", "locks --mode linearizable"] {

@@ -71,7 +71,7 @@ fn last_acknowledged_put_wins_despite_clock_skew() {
     check_last_write_wins_during_crashes(&mut cluster, 1);
 }
 
-#[test]
+#[test(slow)]
 fn retried_put_does_not_override_later_writes() {
     let mut cluster = Cluster::start(3);
     create_keyspace(&cluster);

@@ -409,7 +409,7 @@ fn replacing_a_node_without_a_live_majority_requires_force() {
     assert!(replaced.status.success(), "{}", to_string_lossy(&replaced.stderr));
 }
 
-#[test(needs(PRELOAD))]
+#[test(slow, needs(PRELOAD))]
 fn appends_are_linearizable_despite_clock_skew() {
     let mut cluster = start_cluster(3);
     let shim = Shim::build(cluster.dir());

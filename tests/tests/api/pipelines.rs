@@ -198,7 +198,7 @@ fn load_and_restore_write_a_report() {
     assert_eq!(tests::json_schema::find_violations(&schema, &document), None);
 }
 
-#[test]
+#[test(slow)]
 fn truncated_listing_is_marked_in_json_and_on_stderr() {
     let cluster = Cluster::start(2);
     expect_exit(&cluster, 0, "keyspaces create sets --n 1 --group-by /");

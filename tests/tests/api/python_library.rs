@@ -49,12 +49,12 @@ fn python_unit_tests_pass() {
     assert_tests_pass(&mut unittest_command("unit", "test_*.py"));
 }
 
-#[test(long, needs(PYTHON, PROCFS))]
+#[test(slow, needs(PYTHON, PROCFS))]
 fn python_library_works_in_a_cluster_with_regions() {
     run_in_regions("test_*.py");
 }
 
-#[test(long, needs(PYTHON, PROCFS))]
+#[test(slow, needs(PYTHON, PROCFS))]
 fn python_asyncio_client_works_in_a_cluster_with_regions() {
     run_in_regions("asyncio_test.py");
 }

@@ -149,7 +149,7 @@ fn size_limit_counts_the_bytes_of_rare_large_values() {
     expect_bytes(&cluster, small + 2 * LARGE);
 }
 
-#[test(long)]
+#[test(slow)]
 fn copies_that_rebalancing_adds_or_drops_do_not_count_toward_the_size() {
     let mut cluster = Cluster::start(3);
     wait_until_protocol_level_active(&cluster);

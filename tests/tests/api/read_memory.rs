@@ -176,7 +176,7 @@ fn check_reply_lengths(client: &mut RedisClient, commands: &[String], lengths: &
     }
 }
 
-#[test(long, needs(PROCFS))]
+#[test(slow, needs(PROCFS))]
 fn pipelined_redis_commands_wait_for_the_memory_of_their_replies() {
     const KEYS: usize = 200;
     let cluster = start_cluster(1);
@@ -221,7 +221,7 @@ fn deferred_redis_commands_keep_their_order() {
     client.check("MGET 0 1 2 3", "[1, 1, 1, 1]");
 }
 
-#[test(long, needs(PROCFS))]
+#[test(slow, needs(PROCFS))]
 fn redis_clients_that_never_read_cannot_hold_the_budget() {
     let cluster = start_cluster(1);
     let node = &cluster.nodes[0];

@@ -108,7 +108,7 @@ fn idle_streaming_command_ends_silently_with_its_reader() {
     }
 }
 
-#[test(long)]
+#[test(slow)]
 fn every_command_terminates_by_a_signal_while_it_waits_for_the_cluster() {
     let tour = Tour::start();
     let mut offline = BTreeSet::new();
@@ -142,7 +142,7 @@ fn every_command_terminates_by_a_signal_while_it_waits_for_the_cluster() {
     );
 }
 
-#[test(long)]
+#[test(slow)]
 fn every_command_ends_without_an_error_message_if_its_output_is_closed() {
     let tour = Tour::start();
     for step in tour.list_steps() {

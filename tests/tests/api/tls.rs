@@ -390,7 +390,7 @@ fn write_ca_bundle(dir: &Path, cas: &[&Ca]) {
     write_atomically(&dir.join("ca.pem"), &all.concat());
 }
 
-#[test]
+#[test(slow)]
 fn certificate_rotation_under_load_does_not_fail_requests() {
     let dir = tempfile::tempdir().unwrap();
     let certs = dir.path().join("certs");

@@ -91,7 +91,7 @@ fn wiped_node_is_excluded_from_reads_until_in_sync() {
     assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
-#[test]
+#[test(slow)]
 fn node_with_an_older_database_is_excluded_from_reads_until_in_sync() {
     let mut cluster = start_without_anti_entropy();
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));

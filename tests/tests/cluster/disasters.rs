@@ -85,7 +85,7 @@ fn op_id_is_rejected_for_a_different_change_and_accepted_for_a_rerun() {
     assert_eq!(show(&cluster, 0, &apply)["op"], op, "the plan is now empty");
 }
 
-#[test(long)]
+#[test(slow)]
 fn wiped_node_recovers_the_partitions_that_a_dead_node_does_not_share() {
     let mut cluster = Cluster::start_with(5, configure_fast_repair);
     kvctl(&cluster, 0, "keyspaces create strict --mode strict");

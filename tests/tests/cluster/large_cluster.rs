@@ -29,7 +29,7 @@ fn fetch_view(cluster: &Cluster) -> ClusterView {
     cluster.block_on(async { client.admin().get_cluster(request).await }).unwrap().into_inner()
 }
 
-#[test(long)]
+#[test(slow)]
 fn adding_a_node_takes_a_bounded_number_of_small_layout_exchanges_per_node() {
     let mut cluster = Cluster::start(NODES);
     wait_until_all_up(&cluster);
@@ -48,7 +48,7 @@ fn adding_a_node_takes_a_bounded_number_of_small_layout_exchanges_per_node() {
     assert_all_present(&cluster, "default", 200, "value", 2);
 }
 
-#[test(long)]
+#[test(slow)]
 fn status_is_complete_and_a_hung_node_is_detected_and_removed() {
     let mut cluster = Cluster::start(12);
     wait_until_all_up(&cluster);

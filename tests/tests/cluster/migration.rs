@@ -29,16 +29,17 @@ const WAL: &str = "/log-";
 const WAITING: &str = "waiting to migrate";
 const MIGRATED: &str = "migrated to protocol level 12";
 
-/// Declares the two tests of each multi-node sample, in a module that is named after it.
+/// Declares the two tests of each multi-node sample, in a module that is named after it. The lists contain
+/// the additional arguments of each test's attribute.
 macro_rules! test_samples {
-    ($($name:ident),* $(,)?) => {$(
+    ($($name:ident [$($plain:ident)?] [$($crashing:ident)?],)*) => {$(
         mod $name {
-            #[test(needs(NETWORK))]
+            #[test($($plain,)? needs(NETWORK))]
             fn keeps_acknowledged_writes() {
                 super::check_migration(&stringify!($name).replace('_', "-"));
             }
 
-            #[test(needs(NETWORK, PRELOAD))]
+            #[test($($crashing,)? needs(NETWORK, PRELOAD))]
             fn survives_crashes() {
                 super::check_migration_with_crashes(&stringify!($name).replace('_', "-"));
             }
@@ -46,22 +47,23 @@ macro_rules! test_samples {
     )*};
 }
 
-test_samples!(
-    level_1_join,
-    level_1_partition,
-    level_2_join,
-    level_2_partition,
-    level_2_stopped,
-    level_9_retries,
-    level_10_marker,
-    level_11_vote,
-    level_12_marker,
-    pinned_2_outage,
-    pinned_9_partition,
-    pinned_9_retries,
-    pinned_11_provisional,
-    pinned_11_vote,
-);
+// CI opens one sample of each format.
+test_samples! {
+    level_1_join [] [slow],
+    level_1_partition [slow] [slow],
+    level_2_join [slow] [slow],
+    level_2_partition [slow] [slow],
+    level_2_stopped [] [],
+    level_9_retries [] [slow],
+    level_10_marker [] [slow],
+    level_11_vote [] [],
+    level_12_marker [] [slow],
+    pinned_2_outage [slow] [slow],
+    pinned_9_partition [slow] [slow],
+    pinned_9_retries [slow] [slow],
+    pinned_11_provisional [slow] [slow],
+    pinned_11_vote [slow] [slow],
+}
 
 fn with_sample(name: &str, test: impl FnOnce(Sample, Cluster) + Send) {
     with_private_network(|net| {
@@ -124,7 +126,7 @@ fn check_migration_during_a_recovery(name: &str, recovering: usize) {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(slow, needs(NETWORK))]
 fn recovery_that_began_at_level_1_is_completed() {
     check_migration_during_a_recovery("level-1-join", 1);
 }
@@ -134,7 +136,7 @@ fn recovery_that_began_at_level_2_is_completed() {
     check_migration_during_a_recovery("level-2-stopped", 1);
 }
 
-#[test(needs(NETWORK))]
+#[test(slow, needs(NETWORK))]
 fn recovery_that_began_at_level_10_is_completed() {
     check_migration_during_a_recovery("level-10-marker", 2);
 }
@@ -232,12 +234,12 @@ fn fetch_status(address: &str, path: &str) -> u16 {
     send_request(address, "GET", path, &[], b"").status
 }
 
-#[test(needs(NETWORK))]
+#[test(slow, needs(NETWORK))]
 fn minority_waits_unchanged_and_a_late_node_migrates_when_it_returns() {
     check_staggered_start("pinned-2-outage", 3);
 }
 
-#[test(needs(NETWORK))]
+#[test(slow, needs(NETWORK))]
 fn level_1_store_is_not_converted_while_its_node_waits() {
     check_staggered_start("level-1-join", 1);
 }

@@ -437,7 +437,7 @@ fn find_key_with_replicas(
     keys.find(|key| nodes.iter().all(|node| rows[place(key)].contains(node))).unwrap()
 }
 
-#[test]
+#[test(slow)]
 fn removing_a_dead_node_with_data_loss_requires_force() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let create = ["keyspaces", "create", "thin", "--mode", "strict"];

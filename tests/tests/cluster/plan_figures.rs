@@ -106,7 +106,7 @@ fn assert_placement_figures((plan, text): &(Value, String), before: &Holders, af
     assert_eq!(text.contains("no partition loses a live replica"), !is_reduced, "{text}");
 }
 
-#[test(long)]
+#[test(slow)]
 fn placement_figures_match_the_replicas_when_keyspaces_differ_in_n() {
     let mut cluster = Cluster::start_with(5, configure_fast_repair);
     kvctl(&cluster, "keyspaces create twin --n 3 --r 1 --w 1");
@@ -165,7 +165,7 @@ fn assert_fault_tolerance(
     }
 }
 
-#[test(long)]
+#[test(slow)]
 fn quorum_guarantees_match_the_requests_that_succeed_during_failures() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
     let mut quorums = BTreeMap::new();
@@ -298,7 +298,7 @@ fn grown_cluster_reports_its_single_copy_until_n_is_raised() {
     assert!(kvctl_json(&cluster, "ops show grow")["warnings"].is_null());
 }
 
-#[test(long)]
+#[test(slow)]
 fn cancellation_plan_matches_what_the_cancellation_does() {
     let mut cluster = Cluster::start_with(3, configure_fast_repair);
     let client = cluster.client(0);

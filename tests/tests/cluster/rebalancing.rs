@@ -13,7 +13,7 @@ use tests::topology::{
 };
 use tests::{eventually, select_size};
 
-#[test(long)]
+#[test(slow)]
 fn cluster_grows_from_three_to_five_nodes_in_one_plan() {
     let mut scenario = Scenario::start(3);
     let (a, b) = (scenario.cluster.start_spare_node(), scenario.cluster.start_spare_node());
@@ -84,7 +84,7 @@ fn throttled_transfer_rate() -> u64 {
     select_size(128, 256) * 1024
 }
 
-#[test(long)]
+#[test(slow)]
 fn operation_can_be_paused_and_cancelled() {
     let mut scenario = start_throttled_scenario(3);
     let new = scenario.cluster.start_spare_node();

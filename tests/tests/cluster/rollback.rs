@@ -362,7 +362,7 @@ fn write_that_only_an_absent_node_holds_is_not_quarantined() {
 }
 
 /// The nodes of a region in a sparse cluster form quorums only with each other.
-#[test(long)]
+#[test(slow)]
 fn whole_region_of_a_sparse_cluster_can_be_restored_or_moved() {
     let init = ["--region", "eu,eu,eu,eu,eu,eu,us,us,us,ap", "--regions", "eu=3,us=3,ap=1"];
     let blank = Cluster::start_blank_with(10, |node| node.env.push(("KVD_GC_AFTER", "4s".into())));

@@ -55,7 +55,7 @@ async fn run_checked_load(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> i64 
     rounds
 }
 
-#[test(long)]
+#[test(slow)]
 fn restart_stops_at_a_failure_and_resumes_without_a_failed_request() {
     let mut cluster = Cluster::start(3);
     wait_until_protocol_level_active(&cluster);

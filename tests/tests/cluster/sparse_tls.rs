@@ -27,7 +27,7 @@ const KEYS: usize = 24;
 /// A strict keyspace with only one replica in `us`, which must recover from another region.
 const KEYSPACE: &str = "orders";
 
-#[test(long)]
+#[test(slow)]
 fn sparse_cluster_with_tls_serves_clients_and_recovers_moved_and_wiped_nodes() {
     let mut cluster = start_cluster();
     check_redis(&cluster, 1);

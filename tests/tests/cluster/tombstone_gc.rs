@@ -193,7 +193,7 @@ fn pending_hint_older_than_the_delete_blocks_tombstone_collection() {
     assert_eq!(run(cluster.kvctl(&["get", "k", "--r", "3"])).status.code(), Some(3));
 }
 
-#[test(long)]
+#[test(slow)]
 fn tombstones_beyond_the_memory_limit_are_tracked_in_a_temporary_file() {
     const KEYS: usize = 60_000; // a write buffer of 1 MiB has space for 43,690
     let mut cluster = Cluster::start_with(1, |node| {

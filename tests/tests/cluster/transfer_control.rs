@@ -12,7 +12,7 @@ fn start_spare_member(cluster: &mut Cluster) -> String {
     format!("{}={}", cluster.nodes[index].name, cluster.nodes[index].address)
 }
 
-#[test(long)]
+#[test(slow)]
 fn join_replacement_and_removal_start_throttled_and_can_be_controlled() {
     let mut cluster = Cluster::start(3);
     let value = "v".repeat(10_000);

@@ -96,7 +96,7 @@ func main() {
 }
 "#;
 
-#[test(needs(NODE_JS))]
+#[test(slow, needs(NODE_JS))]
 fn javascript_example_loses_no_updates() {
     let cluster = Cluster::start(3);
     let program = read_example(&cluster, "retries", "javascript");
@@ -115,7 +115,7 @@ fn go_example_loses_no_updates() {
     check_updates(&cluster, &[client.to_str().unwrap()], &program, "fmt.Println(", "// ");
 }
 
-#[test(needs(PYTHON_GRPC))]
+#[test(slow, needs(PYTHON_GRPC))]
 fn grpc_example_loses_no_updates() {
     let cluster = Cluster::start(3);
     symlink(workspace_root().join("proto"), cluster.dir().join("proto")).unwrap();

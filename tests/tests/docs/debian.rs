@@ -121,7 +121,7 @@ fn run_isolated(script: &str, packages: &Path) -> Output {
     unshare.arg(script).stdin(Stdio::null()).output().unwrap()
 }
 
-#[test(long, needs(INSTALLATION))]
+#[test(slow, needs(INSTALLATION))]
 fn data_survives_package_install_upgrade_and_removal() {
     let dir = tempfile::tempdir().unwrap();
     let packages = dir.path().join("packages");

@@ -123,7 +123,7 @@ fn help_examples_have_the_expected_outcome() {
     run_examples(|example| !example.contains("jq "), 150);
 }
 
-#[test(needs(JQ))]
+#[test(slow, needs(JQ))]
 fn help_examples_using_jq_have_the_expected_outcome() {
     run_examples(|example| example.contains("jq "), 10);
 }

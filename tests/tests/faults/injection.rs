@@ -116,7 +116,7 @@ fn puts_are_rejected_above_the_disk_threshold_and_resume_below_it() {
     assert_eq!(run_ok(cluster.kvctl(&["get", "before"])), b"v");
 }
 
-#[test(long, needs(STRACE))]
+#[test(slow, needs(STRACE))]
 fn node_stops_on_write_or_sync_error_and_cluster_stays_available() {
     // Either the WAL or a checkpoint fails first.
     for (call, part) in
@@ -319,7 +319,7 @@ fn power_loss_with_ignored_syncs_is_detected_as_data_loss() {
     assert!(!lost.is_empty(), "200 unsynced writes were acknowledged, but none was lost");
 }
 
-#[test(long, needs(PRELOAD))]
+#[test(slow, needs(PRELOAD))]
 fn puts_supersede_observed_values_despite_clock_skew() {
     let mut cluster = Cluster::start(3);
     let shim = Shim::build(cluster.dir());

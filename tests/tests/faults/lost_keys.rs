@@ -100,7 +100,7 @@ fn read_revision(cluster: &Cluster, key: &str) -> u64 {
     cluster.block_on(cluster.client(0).kv().get(get)).unwrap().get_ref().siblings[0].revision
 }
 
-#[test(long)]
+#[test(slow)]
 fn keys_in_deleted_log_segments_are_reported_until_they_are_replaced() {
     let mut cluster = start_cluster(4);
     succeed(&cluster, "keyspaces create strict --mode strict");

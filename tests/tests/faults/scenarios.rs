@@ -6,7 +6,7 @@ use tests::net::{self, Net};
 use tests::process::{run, run_ok, to_string_lossy};
 use tests::scenario::Scenario;
 
-#[test(long)]
+#[test(slow)]
 fn only_sloppy_keyspace_accepts_writes_with_two_of_three_nodes_down() {
     let mut scenario = Scenario::start(3);
     scenario.cluster.nodes[1].kill();

@@ -38,7 +38,7 @@ fn probe(cluster: &Cluster, node: usize, path: &str) -> u16 {
     send_request(&cluster.nodes[node].address, "GET", path, &[], b"").status
 }
 
-#[test(long, needs(PRELOAD))]
+#[test(slow, needs(PRELOAD))]
 fn slow_disk_is_named_and_avoided_until_it_recovers() {
     let (cluster, shim, _dir) = start_with_shim(4);
     shim.set_delays(Delays { sync_ms: 1500, ..Delays::default() });

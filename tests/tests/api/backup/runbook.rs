@@ -170,7 +170,7 @@ fn runbook_undoes_a_bad_deploy_in_every_keyspace_kind() {
     follow_runbook(false);
 }
 
-#[test(needs(SEAWEEDFS), long)]
+#[test(needs(SEAWEEDFS), slow)]
 fn runbook_undoes_a_bad_deploy_while_a_node_is_down() {
     follow_runbook(true);
 }

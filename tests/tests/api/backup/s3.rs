@@ -107,7 +107,7 @@ impl Fixture {
     }
 }
 
-#[test(needs(SEAWEEDFS))]
+#[test(slow, needs(SEAWEEDFS))]
 fn incremental_backup_survives_pruning_its_base_across_paged_listings() {
     let s3 = Fixture::start();
     let first = s3.create();
@@ -142,7 +142,7 @@ fn incremental_backup_survives_pruning_its_base_across_paged_listings() {
     s3.run(&format!("verify {URL}"), 0);
 }
 
-#[test(needs(SEAWEEDFS))]
+#[test(slow, needs(SEAWEEDFS))]
 fn interrupted_transfers_are_retried() {
     let s3 = Fixture::start();
     s3.put_large_group();
@@ -175,7 +175,7 @@ fn interrupted_transfers_are_retried() {
     assert!(s3.proxy.count(|_, action| action == Action::Reject(200, "InternalError")) > 0);
 }
 
-#[test(needs(SEAWEEDFS))]
+#[test(slow, needs(SEAWEEDFS))]
 fn unfinished_backups_are_hidden_and_removed_only_when_abandoned() {
     let s3 = Fixture::start();
     let first = s3.create();
@@ -222,7 +222,7 @@ fn unfinished_backups_are_hidden_and_removed_only_when_abandoned() {
 }
 
 /// A replica receives objects late and in any order, and receives no deletions.
-#[test(needs(SEAWEEDFS))]
+#[test(slow, needs(SEAWEEDFS))]
 fn backups_in_a_replicated_bucket_are_listed_and_kept() {
     let s3 = Fixture::start();
     let mut ids = vec![s3.create(), s3.create(), s3.create()];

@@ -19,7 +19,7 @@ fn every_result_of_the_python_library_matches_the_reference_model() {
     check_client("blocking");
 }
 
-#[test(long, needs(PYTHON))]
+#[test(slow, needs(PYTHON))]
 fn every_result_of_the_python_asyncio_client_matches_the_reference_model() {
     check_client("asyncio");
 }

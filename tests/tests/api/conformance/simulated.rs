@@ -25,7 +25,7 @@ fn every_response_of_simulated_regions_matches_the_reference_model() {
     compare_with_model(&REGIONS, &Keyspace::all_in_regions());
 }
 
-#[test(long)]
+#[test(slow)]
 fn every_response_of_a_simulated_sparse_cluster_matches_the_reference_model() {
     let rounds = super::run_size_from_env("KVD_CONFORMANCE_ROUNDS", tests::select_size(1, 4));
     let (all, mut rng) = (Keyspace::all_in_regions(), Rng::new(choose_test_seed()));

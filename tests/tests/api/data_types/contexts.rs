@@ -92,7 +92,7 @@ fn headers_and_clocks_stay_small_after_writes_to_fallbacks() {
 
 /// A replica writes under a new actor ID after every crash. Without pruning, each key's vector
 /// clock would therefore grow with the number of crashes.
-#[test]
+#[test(slow)]
 fn contexts_clocks_and_counters_stay_small_after_crashes() {
     let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {
         configure_node(node);

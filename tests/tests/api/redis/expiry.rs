@@ -31,7 +31,7 @@ fn updates_keep_the_exact_expiry_time() {
 }
 
 /// The long keys and the small write buffer leave memory for only about 150 deadlines.
-#[test]
+#[test(slow)]
 fn keys_expire_when_their_deadlines_do_not_fit_in_memory() {
     let cluster = Cluster::start_with(3, |node| {
         enable_redis(node);

@@ -46,7 +46,7 @@ fn locate(
     replicas.map(|it| cluster.nodes.iter().position(|node| node.name == it.node).unwrap()).collect()
 }
 
-#[test]
+#[test(slow)]
 fn requests_are_sent_to_a_replica_in_the_region_of_the_seed() {
     let cluster =
         Cluster::start_in_regions(&["eu", "eu", "eu", "us", "us", "us", "us", "us"], |_| {});

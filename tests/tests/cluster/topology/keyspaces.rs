@@ -11,7 +11,7 @@ use tests::topology::{
     wait_until_op_done, wait_until_settled, wait_until_transfer_percent,
 };
 
-#[test]
+#[test(slow)]
 fn keyspace_can_be_dropped_during_rebalancing() {
     let mut cluster = Cluster::start_with(3, configure_fast_repair);
     run_ok(cluster.kvctl(&["keyspaces", "create", "doomed"]));

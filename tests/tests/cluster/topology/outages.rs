@@ -33,7 +33,7 @@ fn independent_racing_commands_both_take_effect() {
     }
 }
 
-#[test(long, needs(TMPFS))]
+#[test(slow, needs(TMPFS))]
 fn node_is_marked_out_after_its_hold_and_gets_its_share_back() {
     // Re-replication is refused if the disk is nearly full, which the host's disk may be.
     let disk = Mount::tmpfs(4096);

@@ -9,7 +9,7 @@ use tests::topology::{
     wait_until_settled,
 };
 
-#[test]
+#[test(slow)]
 fn replica_placement_follows_zone_changes() {
     let cluster = Cluster::start_blank_with(6, configure_fast_repair);
     let members = cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address));

@@ -15,7 +15,7 @@ use tests::topology::{
     try_apply_plan_with_op_id, try_request_plan, wait_until_op_done, wait_until_settled,
 };
 
-#[test(long)]
+#[test(slow)]
 fn active_layout_limit_rejects_changes_but_allows_removals() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
     // The partitions of this keyspace cannot move while one of their replicas is down.

@@ -13,7 +13,7 @@ fn expect(cluster: &Cluster, line: &str, exit: i32, message: &str) -> Output {
     output
 }
 
-#[test]
+#[test(slow)]
 fn commands_can_be_repeated_and_the_export_recreates_the_keyspaces() {
     for (regions, placement) in [("", "--n 3"), ("--region eu,eu,eu,us", "--regions eu=3,us=1")] {
         let mut cluster = Cluster::start_blank(5);

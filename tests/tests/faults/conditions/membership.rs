@@ -155,7 +155,7 @@ fn region_is_unreachable() {
     observe(&cluster, 0).expect(Kind::RegionUnreachable, "us", "degraded", &[]);
 }
 
-#[test(long, needs(PROMTOOL, TMPFS))]
+#[test(slow, needs(PROMTOOL, TMPFS))]
 fn node_is_marked_out_until_a_guard_applies() {
     // Re-replication is refused if the disk is nearly full, which the host's disk may be.
     let disk = Mount::tmpfs(4096);

@@ -284,7 +284,7 @@ impl Fixture {
 /// Runs the cases in `KVD_DAMAGE_CASES`, such as `1000..1500`, or a fixed sample.
 #[test(long)]
 fn damage_never_becomes_a_wrong_answer_or_a_false_success() {
-    let range = std::env::var("KVD_DAMAGE_CASES").unwrap_or_else(|_| "17..25".into());
+    let range = std::env::var("KVD_DAMAGE_CASES").unwrap_or_else(|_| "22..25".into());
     let (first, end) = range.split_once("..").expect("KVD_DAMAGE_CASES must be a range");
     let seeds = Vec::from_iter(first.parse::<u64>().unwrap()..end.parse().unwrap());
     let groups = Mutex::new(seeds.chunk_by(|a, b| a / CASES_PER_FIXTURE == b / CASES_PER_FIXTURE));

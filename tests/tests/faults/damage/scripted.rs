@@ -44,7 +44,7 @@ fn expect_refusal(node: &mut Node, exit_code: i32) -> String {
     node.log().lines().rfind(|line| line.starts_with("kvd: ")).unwrap().to_owned()
 }
 
-#[test(long)]
+#[test(slow)]
 fn damaged_keys_runs_and_headers_heal_without_a_wrong_answer() {
     let mut fixture = Fixture::new(1);
     let dir = fixture.cluster.nodes[2].data_dir.clone();

@@ -113,7 +113,7 @@ fn plan_progress_and_eta_match_the_bytes_that_move() {
     }
 }
 
-#[test]
+#[test(slow)]
 fn failed_join_stops_advancing_and_is_not_listed_as_done() {
     let mut simulation = start_with_data();
     let [first, second] = [(); 2].map(|()| vec![wrap(Change::Add(simulation.start_blank_node()))]);
@@ -186,7 +186,7 @@ fn crash_and_detect(simulation: &mut Simulation, index: usize) {
     });
 }
 
-#[test]
+#[test(slow)]
 fn health_summary_names_the_regions_and_keyspaces_in_which_requests_fail() {
     let mut simulation = start_sparse();
     let (mut rng, mut victims) = (Rng::new(choose_test_seed()), vec![1, 2, 4, 5, 7, 8, 9]);
@@ -289,7 +289,7 @@ fn assert_not_ok_after_restart(simulation: &mut Simulation, nodes: &[usize]) {
     });
 }
 
-#[test]
+#[test(slow)]
 fn restarted_node_does_not_report_ok_while_a_joining_member_is_down() {
     let mut simulation = Simulation::start(12, choose_test_seed(), &[]);
     simulation.make_sparse();
@@ -303,7 +303,7 @@ fn restarted_node_does_not_report_ok_while_a_joining_member_is_down() {
 }
 
 /// n1 receives no heartbeats from the member, and its suspicion timeout starts again after a restart.
-#[test]
+#[test(slow)]
 fn restarted_node_does_not_report_ok_while_a_member_that_is_not_its_neighbor_is_down() {
     const NODES: usize = 24;
     let regions = Vec::from_iter(["ap", "eu", "us"].into_iter().cycle().take(NODES));
@@ -322,7 +322,7 @@ fn restarted_node_does_not_report_ok_while_a_member_that_is_not_its_neighbor_is_
 }
 
 /// A node extends its timeouts after a pause, so it is slow to detect the hung member.
-#[test]
+#[test(slow)]
 fn resumed_node_does_not_report_ok_while_a_linked_member_that_is_not_its_neighbor_hangs() {
     const NODES: usize = 24;
     let regions = Vec::from_iter(["ap", "eu", "us"].into_iter().cycle().take(NODES));

@@ -116,7 +116,7 @@ fn sparse_cluster_knows_a_hung_disk_everywhere_and_distance_is_no_sickness() {
     }
 }
 
-#[test(long)]
+#[test(slow)]
 fn sparse_cluster_finds_a_cut_link_between_distant_co_replicas() {
     let (regions, round_trip) = (Simulation::SPARSE_REGIONS, Duration::from_millis(60));
     let simulation = Simulation::start_in_regions(&regions, round_trip, choose_test_seed(), &[]);

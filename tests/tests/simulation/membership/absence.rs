@@ -37,7 +37,7 @@ fn join_and_removal_complete_with_a_node_down() {
     }
 }
 
-#[test(long)]
+#[test(slow)]
 fn forty_changes_complete_and_truncated_data_is_reclaimed() {
     let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
     let keys =

@@ -42,7 +42,7 @@ fn racing_changes_are_applied_or_refused() {
     race(&[""; 5], Duration::ZERO);
 }
 
-#[test(long)]
+#[test(slow)]
 fn racing_changes_are_applied_or_refused_across_regions() {
     race(&["eu", "us"].repeat(3), Duration::from_millis(80));
 }

@@ -27,7 +27,7 @@ fn start_scenario(nodes: usize) -> Scenario<Simulation> {
     Scenario::from_cluster(start(nodes), |options| options)
 }
 
-#[test]
+#[test(slow)]
 fn join_survives_killing_the_new_node_at_every_stage() {
     let mut scenario = start_throttled_load(start(3), Quorum::DEFAULT);
     let new = scenario.cluster.start_blank_node();
@@ -87,7 +87,7 @@ fn change_quorums_under_load(scenario: Scenario<Simulation>, quorums: &[(u32, u3
     assert_no_failed_requests(&scenario.finish());
 }
 
-#[test]
+#[test(slow)]
 fn permanently_failed_joining_node_can_be_removed() {
     let mut scenario = start_throttled_load(start(3), Quorum::DEFAULT);
     let new = scenario.cluster.start_blank_node();
@@ -201,7 +201,7 @@ fn cluster_converges_after_all_nodes_crash() {
     scenario.finish();
 }
 
-#[test]
+#[test(slow)]
 fn cluster_converges_after_a_partition_bridged_by_one_node() {
     let scenario = start_scenario(5);
     scenario.cluster.cut_one_way(&[0, 1], &[3, 4]);

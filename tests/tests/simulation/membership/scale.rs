@@ -9,7 +9,7 @@ use tests::check::assert_consistent;
 use tests::rng::choose_test_seed;
 use tests::{eventually, select_size, time};
 
-#[test(long)]
+#[test(slow)]
 fn large_cluster_is_quiet_and_survives_failures_and_growth() {
     let (nodes, seed) = (select_size(30, 100), choose_test_seed());
     let mut simulation = Simulation::start(nodes, seed, &[]);

@@ -45,7 +45,7 @@ fn truncation_returns_disk_space_without_an_operator() {
     assert!(empty.data_bytes < full.data_bytes / 2, "{full:?} became {empty:?}");
 }
 
-#[test(long)]
+#[test(slow)]
 fn wiped_node_fetches_its_keys_while_its_source_sends_none() {
     const KEYS: u32 = 30_000; // enough for bulk copies, with sparse ranges between them
     let mut simulation = Simulation::start(2, choose_test_seed(), &["--repair-every", "1h"]);

@@ -239,7 +239,7 @@ fn a_region_without_replicas_forwards_requests_and_stores_nothing() {
     assert_eq!([US, AP].map(|region| simulation.count_stored(region)), [0, 0]);
 }
 
-#[test(long)]
+#[test(slow)]
 fn registers_stay_available_and_linearizable_while_any_region_is_cut_off() {
     let simulation = start();
     simulation.create_in_regions(make_keyspace("registers", Mode::Linearizable), "eu=2,us=2,ap=1");
@@ -258,7 +258,7 @@ fn registers_stay_available_and_linearizable_while_any_region_is_cut_off() {
     check_registers(&registers.stop(), 100);
 }
 
-#[test(long)]
+#[test(slow)]
 fn clients_read_their_writes_while_regions_are_added_and_removed() {
     let simulation = start();
     let names = ["a", "b", "c"];
@@ -377,7 +377,7 @@ fn a_region_is_still_needed_while_its_keyspaces_move_out() {
     assert!(plan.warnings.iter().any(|it| it.contains("region ap")), "{:?}", plan.warnings);
 }
 
-#[test(long)]
+#[test(slow)]
 fn a_region_that_lost_all_replicas_reads_from_the_others_until_it_is_rebuilt() {
     let mut simulation = start();
     simulation.create_in_regions(make_keyspace("strict", Mode::Strict), "eu=3,ap=1");

@@ -297,7 +297,7 @@ fn parse_counter_value(exchange: &RequestRecord) -> Option<usize> {
     Some(if answer.status == 404 { 0 } else { to_string_lossy(&answer.body).parse().unwrap() })
 }
 
-#[test(long, needs(NETWORK))]
+#[test(slow, needs(NETWORK))]
 fn documented_guarantees_hold_under_faults() {
     tests::net::with_private_network(|net| {
         let seed = choose_test_seed();
