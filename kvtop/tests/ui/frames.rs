@@ -488,7 +488,7 @@ fn node_details_show_storage_activity() {
 fn help_screen_lists_every_key_binding() {
     let mut app = connecting();
     press_keys(&mut app, &[Action::Help]);
-    let help = text(&draw(&app, &Theme::MONO, 80, 44));
+    let help = text(&draw(&app, &Theme::MONO, 80, 47));
     for binding in &BINDINGS {
         assert!(
             help.contains(binding.keys) && help.contains(binding.description),

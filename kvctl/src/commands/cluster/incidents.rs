@@ -134,11 +134,10 @@ impl Run for ListIncidentsArgs {
         }
         let text = match listed.last() {
             None => format!("no incidents{}\n", describe_retention(&found)),
-            Some(last) => format!(
-                "{}\ntimeline: kvctl incidents show {}\n",
-                render_text(settings, "", &table),
-                last.id
-            ),
+            Some(last) => {
+                render_text(settings, "", &table)
+                    + &suggest("timeline", &["kvctl", "incidents", "show", &last.id])
+            }
         };
         let names = listed.iter().map(|incident| incident.id.clone()).collect();
         let envelope = &Envelope::from_view(LIST_SCHEMA.name, &view, listed);
@@ -258,6 +257,11 @@ async fn fetch_incidents(
     Ok((view, found, coverage))
 }
 
+/// Formats the last line of the output, which has the command for the next step.
+fn suggest(label: &str, command: &[&str]) -> String {
+    format!("\n{label}: {}\n", command.join(" "))
+}
+
 fn describe_retention(found: &Incidents) -> String {
     found
         .since_ms
@@ -292,7 +296,7 @@ async fn fetch_timeline(
         fetch(incident.from_ms, incident.to_ms.saturating_add(TRAIL_MS)).await?;
     if is_truncated {
         warn_incomplete(&format!(
-            "the timeline has only the last {EVENTS_MAX} events of each node; for earlier ones, use kvctl events --until TIME"
+            "the timeline has only the last {EVENTS_MAX} events of each node; for earlier ones, list the events with --until"
         ));
     }
     // These are reported some seconds late, and the incident has the exact times.
@@ -391,7 +395,7 @@ struct FailuresJson {
 struct TimelineJson {
     #[serde(flatten)]
     incident: IncidentJson,
-    /// A time at which the cluster was at its worst level, for `kvtop --at`.
+    /// A time at which the cluster was at its worst level, for the option `--at` of kvtop.
     worst_at: String,
     /// Oldest first.
     timeline: Vec<TimelineEntry>,
@@ -472,7 +476,7 @@ impl TimelineJson {
             text += &render_text(settings, "\n", &table);
         }
         text + &render_text(settings, "\n", timeline)
-            + &format!("\ndashboard: kvtop --at {}\n", self.worst_at)
+            + &suggest("dashboard", &["kvtop", "--at", &self.worst_at])
     }
 }
 

@@ -51,7 +51,9 @@ impl Scenario {
     fn start() -> Self {
         let mut cluster = Cluster::start_blank(0);
         let shim = Shim::build(cluster.dir());
-        let env = shim.adjustable_delays_env();
+        let mut env = shim.adjustable_delays_env();
+        // The size of a node's data is compared with the blocks of its files, which must not be sparse.
+        env.push(("KVD_DEVELOPER_MODE", "false".into()));
         shim.set_delays(Delays { sync_ms: (FSYNC_DELAY * 1000.0) as _, ..Delays::default() });
         let starts = Vec::from_iter((0..5).map(|_| add_node(&mut cluster, &env)));
         let cluster = cluster.init_with(&["--weight", "4,4,4,6,3"]);
