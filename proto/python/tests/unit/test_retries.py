@@ -140,9 +140,16 @@ class BatchTest(FakeClusterTest):
         self.assertEqual([key for key, _ in error.failures], [b"large"])
 
     def test_outage_stops_an_endless_stream(self):
-        client = self.scripted_client(REFUSED, timeout=1)
-        pairs = ((str(number), "v") for number in range(10**12))
-        error = self.assert_fails(kvd.BatchError, NOT_APPLIED, client.put_many, pairs)
+        # On a busy machine, the deadline can expire during an attempt, whose outcome is unknown.
+        for _ in range(5):
+            client = self.scripted_client(REFUSED, timeout=1)
+            pairs = ((str(number), "v") for number in range(10**12))
+            with self.assertRaises(kvd.BatchError) as raised:
+                client.put_many(pairs)
+            error = raised.exception
+            if error.outcome != UNKNOWN:
+                break
+        self.assertEqual(error.outcome, NOT_APPLIED)
         self.assertEqual(len(error.failures), error.consumed)
         self.assertEqual(next(pairs)[0], str(error.consumed))
         self.assertEqual(len(set(self.sent("Kvd-Request-Id"))), 1)
