@@ -239,7 +239,7 @@ fn send_with_ttl(
     send_request(&cluster.nodes[via].address, method, &path, &[("kvd-ttl", ttl)], body).status
 }
 
-#[test(needs(NETWORK))]
+#[test(slow, needs(NETWORK))]
 fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
     net::with_private_network(|net| {
         let settings = || SETTINGS.map(|(name, value)| (name, value.to_owned()));

@@ -15,7 +15,7 @@ fn run_operations(load: &Load, more: usize) {
     eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
 }
 
-#[test]
+#[test(slow)]
 fn weak_quorum_allows_stale_reads_but_loses_no_writes() {
     let seed = choose_test_seed();
     // Only read repair can deliver the writes that n2 missed.

@@ -115,7 +115,7 @@ fn recreated_keyspace_is_empty() {
 }
 
 /// The cleanup of a dropped keyspace must not delete writes to a new keyspace with the same name.
-#[test]
+#[test(slow)]
 fn recreated_keyspace_keeps_new_writes() {
     // Disable anti-entropy, so that it cannot restore data that a node wrongly deleted.
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));

@@ -137,7 +137,7 @@ fn operation_completes_when_a_receiving_node_dies_and_is_marked_out() {
     simulation.wait_for_copies("default", &keys);
 }
 
-#[test]
+#[test(slow)]
 fn new_cluster_rebuilds_the_copies_of_a_dead_node_after_30_minutes() {
     let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
     let keys = simulation.fill("default");

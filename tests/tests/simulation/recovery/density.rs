@@ -26,7 +26,7 @@ fn load(simulation: &Simulation, keys: u32, ttl_ms: Option<u64>) {
     }
 }
 
-#[test(long)]
+#[test(slow)]
 fn truncation_returns_disk_space_without_an_operator() {
     const KEYS: u32 = 30_000;
     let simulation = Simulation::start(1, choose_test_seed(), &[]);
@@ -86,7 +86,7 @@ fn status_shows_the_backlog_that_waits_for_a_node() {
     assert!(!simulation.view(0).verdict.unwrap().headline.contains("collection"));
 }
 
-#[test]
+#[test(slow)]
 fn expired_sessions_are_collected_unless_the_absent_node_held_them() {
     const KEYS: u32 = 100;
     const ABSENT: usize = 4;

@@ -168,7 +168,7 @@ fn full_node_that_lost_data_can_be_removed() {
 
 /// The only replica in a region cannot hand off its partitions until it has recovered them from another
 /// region, which requires free space.
-#[test]
+#[test(slow)]
 fn status_explains_how_to_complete_the_removal_of_a_full_node_that_cannot_recover() {
     let (regions, flags) = (["eu", "eu", "eu", "eu", "us", "us", "us"], ["--repair-every", "20s"]);
     let mut simulation =

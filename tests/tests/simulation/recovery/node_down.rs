@@ -22,7 +22,7 @@ fn start_with_a_node_down() -> Simulation {
     simulation
 }
 
-#[test(long)]
+#[test(slow)]
 fn a_hundred_keyspaces_and_a_quorum_change_succeed_while_a_node_is_down() {
     let mut simulation = start_with_a_node_down();
     let loads = start_loads(&simulation, choose_test_seed(), 20);
@@ -42,7 +42,7 @@ fn a_hundred_keyspaces_and_a_quorum_change_succeed_while_a_node_is_down() {
         .for_each(|load| assert_consistent(&load.stop_and_read_all(3), simulation.dir()));
 }
 
-#[test]
+#[test(slow)]
 fn pending_operation_and_exhausted_limit_name_the_awaited_node() {
     let simulation = start_with_a_node_down();
     simulation.create_keyspaces([

@@ -59,7 +59,7 @@ fn rate_limit_holds_however_the_load_is_spread() {
     check_admitted_rate(&simulation, &[1, 2]);
 }
 
-#[test]
+#[test(slow)]
 fn limits_hold_in_a_sparse_cluster_with_regions() {
     let simulation = Simulation::start_in_regions(
         &Simulation::SPARSE_REGIONS,

@@ -28,7 +28,7 @@ async fn exchange(connection: &mut Box<dyn Stream>, request: &[u8], expected: &s
     assert_eq!(String::from_utf8(reply).unwrap(), expected);
 }
 
-#[test]
+#[test(slow)]
 fn idle_connection_outlives_the_default_limits() {
     Simulation::start(3, choose_test_seed(), &[]).block_on(async {
         let mut connection = connect(0).await;

@@ -181,7 +181,7 @@ fn a_value_crosses_each_link_once() {
     assert!((2.0..2.6).contains(&copies), "{copies} copies for two remote regions");
 }
 
-#[test(long)]
+#[test(slow)]
 fn both_sides_of_a_cut_keep_serving_and_converge() {
     let simulation = start();
     let (local, each) =

@@ -125,7 +125,7 @@ fn assert_resets(mirrors: &[Mirror], expected: usize) {
     mirrors.iter().for_each(|it| assert_eq!(it.received().resets, expected, "{}", describe(it)));
 }
 
-#[test(long)]
+#[test(slow)]
 fn mirrors_follow_crashes_rebalancing_expiry_and_truncation() {
     let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
     let keyspaces = [
