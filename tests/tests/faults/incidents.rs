@@ -46,6 +46,8 @@ fn format_ms(unix_ms: u64) -> String {
 
 /// Returns kvtop's frame for a past time, as seen through n2.
 fn kvtop_at(cluster: &Cluster, at_ms: u64) -> Value {
+    // kvtop shows no state from the last two seconds, because the nodes may not have recorded it yet.
+    eventually("the time to be recorded", || (now_ms() > at_ms + 2_000).then_some(()));
     let args = [
         "--once",
         "--for",
